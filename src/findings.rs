@@ -338,20 +338,22 @@ fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
 }
 
 fn waiting_repair(node: &Diagnosis) -> Option<Finding> {
-    let slots = wording::count(node.repair_waiting_slots, "slot");
-    (node.repair_waiting_slots > 0).then(|| {
-        finding(
-            Warning,
-            ("memory", &node.node_id),
-            format!("{} has no free memory to repair {slots}", node.node_id),
-            if node.eviction_policy == "noeviction" {
-                "restart the missing node, add one, or delete keys; under --eviction-policy noeviction, the slots wait for that"
-            } else {
-                "restart the missing node or add one; otherwise, repair evicts entries after --repair-delay, or at \
-                 once after POST /admin/cluster/rebalance"
-            },
-        )
-    })
+    let (severity, slots, remedy) = if node.repair_stopped_slots > 0 {
+        let remedy = format!(
+            "restart the missing node, add one, or delete keys; until then, those slots lack a replica, because repair leaves an eighth of the memory to writes under --eviction-policy {}",
+            node.eviction_policy
+        );
+        (Critical, node.repair_stopped_slots, remedy)
+    } else {
+        let remedy = "restart the missing node or add one; otherwise, repair goes on after --repair-delay, or at \
+                      once after POST /admin/cluster/rebalance, and evicts what --eviction-policy allows";
+        (Warning, node.repair_waiting_slots, remedy.into())
+    };
+
+    let name = &node.node_id;
+    let count = wording::count(slots, "slot");
+    let problem = format!("{name} has no free memory to repair {count}");
+    (slots > 0).then(|| finding(severity, ("memory", name), problem, &remedy))
 }
 
 fn uneven_memory(node: &Diagnosis, nodes: &[Diagnosis]) -> Option<Finding> {
@@ -686,7 +688,7 @@ mod tests {
             "node_id": name, "version": "1.0.0", "joining": null, "alone": null, "quorum": 0, "ring_members": 2, "ring": "00ff", "copies": 2, "max_value_size": 1,
             "secrets": ["a"], "open_to": "everyone", "certificate_expiry_ms": null, "clock_offsets_ms": {}, "faults": [], "open_files": {"wanted": 10, "max": 10},
             "memory": {"wanted": 10, "max": 10}, "zones": 2, "single_zone_slots": 0,
-            "excluded": [], "not_ready": [], "problems": [], "repair_waiting_slots": 0,
+            "excluded": [], "not_ready": [], "problems": [], "repair_waiting_slots": 0, "repair_stopped_slots": 0, "kept_files": [],
         })
     }
 
@@ -799,6 +801,11 @@ mod tests {
             ),
             (
                 "repair_waiting_slots",
+                json!(7),
+                "b has no free memory to repair 7 slots",
+            ),
+            (
+                "repair_stopped_slots",
                 json!(7),
                 "b has no free memory to repair 7 slots",
             ),

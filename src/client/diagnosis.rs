@@ -135,6 +135,8 @@ pub struct Diagnosis {
     pub slowest_command: Option<(String, u64)>,
     /// The number of slots that the node owns, but does not copy yet for lack of free memory.
     pub repair_waiting_slots: u64,
+    /// How many of those wait for memory that no eviction can free.
+    pub repair_stopped_slots: u64,
     /// The number of blocking commands that the node has received since its start.
     #[serde(default)]
     pub blocking_pops: u64,

@@ -104,7 +104,9 @@ impl Collection {
     pub(crate) fn hold_changes(&self, draft: &mut Draft, count: usize) -> Result<(), Error> {
         let leaves = if self.kind == Kind::SortedSet { 2 } else { 1 };
         let bytes = count * leaves * Sequence::LEAF_BYTES_MAX;
-        draft.hold(bytes.min(self.sequence.packed_bytes()))
+        let bytes = bytes.min(self.sequence.packed_bytes());
+        draft.check_changes(bytes)?;
+        draft.hold(bytes)
     }
 
     /// Stores the changes in `key`, from which the collection was opened.
@@ -712,15 +714,15 @@ mod tests {
     }
 
     #[test]
-    fn collection_over_its_limit_is_refused_and_unchanged() {
-        let long = "v".repeat(9000);
+    fn collection_has_no_limit_but_moves_only_if_it_fits_in_a_record() {
+        let long = "v".repeat(18_000);
         Keyspace::default().expect(&format!(
             "RPUSH l {long} {long} => 2
-            RPUSH l a {long} => TOOLARGE list exceeds maximum allowed size of 20000 bytes (an eighth of --max-memory, or --max-value-size if larger)
             RPUSH other {long} => 1
-            RPOPLPUSH other l => TOOLARGE…
-            LLEN other => 1
-            LLEN l => 2"
+            RPOPLPUSH other l => \"v…
+            RENAME l other => TOOLARGE collection of 54009 bytes is too large to move at once…
+            COPY l other => TOOLARGE…
+            LLEN l => 3"
         ));
     }
 

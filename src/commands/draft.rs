@@ -44,11 +44,8 @@ pub(crate) const WRITE_BYTES: usize = 128;
 pub(crate) const SPLICE_BYTES: usize = 16;
 /// No command has more events for one key.
 const EVENTS_BYTES: usize = 2;
-/// How errors name the settings of [`CommandContext::collection_bytes_max`] and
-/// [`CommandContext::total_bytes_max`].
-const COLLECTION_SETTING: &str = "an eighth of --max-memory, or --max-value-size if larger";
-pub(crate) const TOTAL_SETTING: &str =
-    "an eighth of --max-memory up to 32 MiB, or --max-value-size if larger";
+/// How errors name the settings of [`CommandContext::total_bytes_max`].
+const TOTAL_SETTING: &str = "an eighth of --max-memory up to 32 MiB, or --max-value-size if larger";
 
 /// What commands need to know about the node that runs them.
 #[derive(Clone, Copy, Debug)]
@@ -59,8 +56,8 @@ pub struct CommandContext {
     pub seed: u64,
     /// The limit on one string, in bytes.
     pub value_bytes_max: usize,
-    /// The limit on one collection, in bytes.
-    pub collection_bytes_max: usize,
+    /// The limit on the memory that the changes of one request take until they are stored, in bytes.
+    pub request_bytes_max: usize,
     /// The limit on the total size of the values written, and on that of the values returned, in
     /// bytes.
     pub total_bytes_max: usize,
@@ -131,6 +128,8 @@ pub struct Draft {
     pub tally: Tally,
     /// What stands for the versions of the watched keys that are absent.
     pub tokens: BTreeSet<Version>,
+    /// The keys that a refused write was to replace. They are deleted even if the request is undone.
+    pub(crate) stale: Vec<Key>,
 }
 
 #[derive(Debug)]
@@ -186,6 +185,7 @@ impl Draft {
             is_busy: false,
             tally: Tally::default(),
             tokens: BTreeSet::new(),
+            stale: Vec::new(),
         };
         // A row is large, and `collect` would copy it several times.
         for entry in entries {
@@ -276,13 +276,8 @@ impl Draft {
                 )));
             }
         }
-        let bytes_max = bytes_max.max(self.context.collection_bytes_max);
-        if self.written.heap_bytes > bytes_max {
-            return Err(Abort::TooLarge(format!(
-                "the values changed in one slot exceed {bytes_max} bytes in total ({COLLECTION_SETTING})"
-            )));
-        }
-        Ok(())
+        self.check_changes(self.written.heap_bytes)
+            .map_err(|error| Abort::TooLarge(error.message.into()))
     }
 
     /// Unloads all keys. Returns the writes, and the keys that were not changed.
@@ -319,7 +314,7 @@ impl Draft {
         self.held_members = 0;
 
         let result = if call.is_truncated {
-            let checked = self.check_length(Kind::String, usize::MAX);
+            let checked = self.check_length(usize::MAX);
             checked.map(|()| Reply::Null)
         } else {
             (call.spec.run)(self, call)
@@ -333,6 +328,7 @@ impl Draft {
         {
             for key in call.replaced_keys() {
                 self.delete(key);
+                self.stale.push(key.clone());
             }
         }
 
@@ -520,7 +516,9 @@ impl Draft {
 
     /// Replaces a key's entry, whose version is ignored. An expired entry deletes the key.
     pub(crate) fn insert(&mut self, key: &Key, entry: Entry) -> Result<(), Error> {
-        self.check_length(entry.kind, entry.value.len())?;
+        if entry.kind == Kind::String {
+            self.check_length(entry.value.len())?;
+        }
         if entry.is_expired(self.now()) {
             self.delete(key);
         } else {
@@ -547,7 +545,7 @@ impl Draft {
     pub(crate) fn splice(&mut self, key: &Key, splice: Splice) -> Result<usize, Error> {
         let (before, id) = (self.string(key)?, self.id);
         let length = splice.length_after(before.map_or(0, Bytes::len));
-        self.check_length(Kind::String, length)?;
+        self.check_length(length)?;
         self.spend(before.map_or(length, |before| splice.cost(before)))?;
         self.change(key, |row| {
             let entry = row
@@ -572,13 +570,6 @@ impl Draft {
     ) -> Result<(), Error> {
         if result.is_empty() {
             return self.replace(key, kind, result);
-        }
-        // A collection from a node with more memory must be able to shrink.
-        if self
-            .get(key)
-            .is_none_or(|entry| entry.value.len() < result.packed_bytes())
-        {
-            self.check_length(kind, result.packed_bytes())?;
         }
         let id = self.id;
         self.change(key, |row| {
@@ -623,18 +614,38 @@ impl Draft {
         }
     }
 
-    pub(crate) fn check_length(&self, kind: Kind, bytes: usize) -> Result<(), Error> {
-        let (bytes_max, setting) = match kind {
-            Kind::String => (self.context.value_bytes_max, "--max-value-size"),
-            _ => (self.context.collection_bytes_max, COLLECTION_SETTING),
-        };
-        if bytes <= bytes_max {
-            return Ok(());
+    /// Checks the length of a string. A collection has no limit of its own.
+    pub(crate) fn check_length(&self, bytes: usize) -> Result<(), Error> {
+        match self.context.value_bytes_max {
+            bytes_max if bytes <= bytes_max => Ok(()),
+            bytes_max => Err(Error::too_large(format!(
+                "string exceeds maximum allowed size of {bytes_max} bytes (--max-value-size)"
+            ))),
         }
-        Err(Error::too_large(format!(
-            "{} exceeds maximum allowed size of {bytes_max} bytes ({setting})",
-            kind.name()
-        )))
+    }
+
+    /// Checks the memory that changes take before they are made.
+    pub(crate) fn check_changes(&self, bytes: usize) -> Result<(), Error> {
+        match self
+            .context
+            .request_bytes_max
+            .max(self.context.total_bytes_max)
+        {
+            bytes_max if bytes <= bytes_max => Ok(()),
+            bytes_max => Err(Error::too_large(format!(
+                "the values changed in one slot exceed {bytes_max} bytes in total (--max-body-memory)"
+            ))),
+        }
+    }
+
+    /// Checks the size of a value that would travel whole, before it is copied.
+    pub(crate) fn check_whole(&self, bytes: usize) -> Result<(), Error> {
+        match self.context.total_bytes_max {
+            bytes_max if bytes <= bytes_max => Ok(()),
+            bytes_max => Err(Error::too_large(format!(
+                "collection of {bytes} bytes is too large to move at once: the limit is {bytes_max} ({TOTAL_SETTING})"
+            ))),
+        }
     }
 
     /// Returns whether a value can be sent in one record or reply.

@@ -84,6 +84,12 @@ impl Edit {
         })
     }
 
+    /// Whether the changes remove the key, or one of its elements.
+    #[must_use]
+    pub fn has_removal(&self) -> bool {
+        self.events.has_removal()
+    }
+
     /// The size of the data.
     #[must_use]
     pub fn value_bytes(&self) -> usize {

@@ -4,8 +4,10 @@
 //! A header of 16 bytes has `HYLL`, the encoding, and a cached count. The *dense* encoding has 2^14
 //! registers of six bits, lowest bit first. The *sparse* one has runs of equal registers.
 //!
-//! Invariant: a value that a command has changed is dense, and its cached count is marked as stale.
+//! Invariant: a value that a command has changed has its cached count marked as stale. It is sparse
+//! if its sources were, and that encoding can hold it.
 
+use std::cmp::Reverse;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -30,8 +32,17 @@ const RANK_MAX: usize = (u64::BITS - INDEX_BITS) as usize + 1;
 /// The header of a dense value. The last bit of the cached count marks it as stale.
 const HEADER: &[u8; 16] = b"HYLL\0\0\0\0\0\0\0\0\0\0\0\x80";
 const DENSE_BYTES: usize = HEADER.len() + REGISTERS * REGISTER_BITS / 8;
-/// The work of visiting all registers; see [`Draft::work_bytes`].
-const VISIT_WORK_BYTES: usize = 16 * REGISTERS;
+/// The place of the encoding in the header, and its value for the sparse one.
+const ENCODING: usize = 4;
+const SPARSE: u8 = 1;
+/// The largest sparse value: the default of Redis' `hll-sparse-max-bytes`.
+const SPARSE_BYTES_MAX: usize = 3000;
+/// The highest rank, and the longest runs of a rank and of zeros, that one sparse byte can hold.
+const SPARSE_RANK_MAX: u8 = 32;
+const RANK_RUN_MAX: usize = 4;
+const ZERO_RUN_MAX: usize = 64;
+/// The work of visiting one register or run; see [`Draft::work_bytes`].
+const VISIT_WORK_BYTES: usize = 16;
 
 const NOT_VALID: Error =
     Error::from_static("WRONGTYPE", "Key is not a valid HyperLogLog string value.");
@@ -44,13 +55,20 @@ enum Sketch {
 }
 
 /// For each index, the highest rank of the hashes with that index.
-struct Registers(Vec<u8>);
+enum Registers {
+    /// Those that are not zero, by index.
+    Few(Vec<Register>),
+    All(Vec<u8>),
+}
+
+/// An index and a rank.
+type Register = (usize, u8);
 
 impl Sketch {
     fn open(draft: &Draft, key: &Key) -> Result<Option<Sketch>, Error> {
         let check = |value: &Bytes| match value.strip_prefix(b"HYLL") {
             Some([0, ..]) if value.len() == DENSE_BYTES => Ok(Sketch::Dense(value.clone())),
-            Some([1, ..]) if value.len() >= HEADER.len() => Ok(Sketch::Sparse(value.clone())),
+            Some([SPARSE, ..]) if value.len() >= HEADER.len() => Ok(Sketch::Sparse(value.clone())),
             _ => Err(NOT_VALID),
         };
         draft.string(key)?.map(check).transpose()
@@ -60,15 +78,17 @@ impl Sketch {
 impl Registers {
     /// Returns the union of the HyperLogLogs in `keys`. A missing one is empty.
     fn of(draft: &mut Draft, keys: &[Key]) -> Result<Registers, Error> {
-        let mut union = Registers(vec![0; REGISTERS]);
+        let mut union = Registers::Few(Vec::new());
         for key in keys {
-            draft.spend(VISIT_WORK_BYTES)?;
             match Sketch::open(draft, key)? {
-                Some(Sketch::Sparse(value)) => union.add_runs(&value[HEADER.len()..])?,
+                Some(Sketch::Sparse(value)) => {
+                    draft.spend(VISIT_WORK_BYTES * (value.len() + union.sorted_len()))?;
+                    union.raise(decode_runs(&value[HEADER.len()..])?);
+                }
                 Some(Sketch::Dense(value)) => {
-                    for index in 0..REGISTERS {
-                        union.raise(index, get(&value, index));
-                    }
+                    draft.spend(VISIT_WORK_BYTES * REGISTERS)?;
+                    union = Registers::All(union.into_all());
+                    union.raise((0..REGISTERS).map(|index| (index, get(&value, index))));
                 }
                 None => {}
             }
@@ -76,35 +96,58 @@ impl Registers {
         Ok(union)
     }
 
-    fn add_runs(&mut self, mut runs: &[u8]) -> Result<(), Error> {
-        let mut start = 0;
-        while let Some(&code) = runs.split_off_first() {
-            let (rank, further) = match code >> 6 {
-                0 => (0, usize::from(code)),
-                1 => {
-                    let low = runs.split_off_first().ok_or(CORRUPT)?;
-                    (0, usize::from(u16::from_be_bytes([code & 0x3f, *low])))
-                }
-                _ => ((code >> 2 & 0x1f) + 1, usize::from(code & 3)),
-            };
-            for register in self.0.get_mut(start..=start + further).ok_or(CORRUPT)? {
-                *register = rank.max(*register);
-            }
-            start += further + 1;
+    /// The number of registers that [`Registers::raise`] has to sort.
+    fn sorted_len(&self) -> usize {
+        match self {
+            Registers::Few(few) => few.len(),
+            Registers::All(_) => 0,
         }
-        (start == REGISTERS).then_some(()).ok_or(CORRUPT)
     }
 
-    /// Returns whether the register was lower.
-    fn raise(&mut self, index: usize, rank: u8) -> bool {
-        let register = &mut self.0[index];
-        std::mem::replace(register, rank.max(*register)) < rank
+    /// Returns whether any register was lower.
+    fn raise(&mut self, registers: impl IntoIterator<Item = Register>) -> bool {
+        match self {
+            Registers::Few(few) => {
+                let before = few.clone();
+                few.extend(registers);
+                few.sort_by_key(|&(index, rank)| (index, Reverse(rank)));
+                few.dedup_by_key(|(index, _)| *index);
+                *few != before
+            }
+            Registers::All(all) => {
+                let mut has_changed = false;
+                for (index, rank) in registers {
+                    has_changed |= all[index] < rank;
+                    all[index] = all[index].max(rank);
+                }
+                has_changed
+            }
+        }
     }
 
-    fn to_dense(&self) -> Bytes {
+    fn into_all(self) -> Vec<u8> {
+        match self {
+            Registers::All(all) => all,
+            Registers::Few(few) => {
+                let mut all = vec![0; REGISTERS];
+                for (index, rank) in few {
+                    all[index] = rank;
+                }
+                all
+            }
+        }
+    }
+
+    fn into_value(self) -> Bytes {
+        if let Registers::Few(few) = &self
+            && let Some(value) = encode_sparse(few)
+        {
+            return value;
+        }
+
         let mut value = Vec::with_capacity(DENSE_BYTES);
         value.extend(HEADER);
-        for four in self.0.chunks(4) {
+        for four in self.into_all().chunks(4) {
             let append = |bits: u32, rank: &u8| bits << REGISTER_BITS | u32::from(*rank);
             value.extend(&four.iter().rev().fold(0, append).to_le_bytes()[..3]);
         }
@@ -115,8 +158,18 @@ impl Registers {
     /// HyperLogLog sketches", algorithm 6.
     fn estimate(&self) -> i64 {
         let mut counts = [0.0; 1 << REGISTER_BITS];
-        for rank in &self.0 {
-            counts[usize::from(*rank)] += 1.0;
+        match self {
+            Registers::Few(few) => {
+                counts[0] = (REGISTERS - few.len()) as f64;
+                for (_, rank) in few {
+                    counts[usize::from(*rank)] += 1.0;
+                }
+            }
+            Registers::All(all) => {
+                for rank in all {
+                    counts[usize::from(*rank)] += 1.0;
+                }
+            }
         }
 
         let m = REGISTERS as f64;
@@ -126,6 +179,57 @@ impl Registers {
             between.fold(highest, |sum, count| (sum + count) / 2.0) + m * sigma(counts[0] / m);
         (0.5 / std::f64::consts::LN_2 * m * m / sum).round() as i64
     }
+}
+
+/// Returns the registers of a sparse value that are not zero.
+fn decode_runs(mut runs: &[u8]) -> Result<Vec<Register>, Error> {
+    let mut registers = Vec::new();
+    let mut start = 0;
+    while let Some(&code) = runs.split_off_first() {
+        let (rank, further) = match code >> 6 {
+            0 => (0, usize::from(code)),
+            1 => {
+                let low = runs.split_off_first().ok_or(CORRUPT)?;
+                (0, usize::from(u16::from_be_bytes([code & 0x3f, *low])))
+            }
+            _ => ((code >> 2 & 0x1f) + 1, usize::from(code & 3)),
+        };
+
+        let end = start + further + 1;
+        if end > REGISTERS {
+            return Err(CORRUPT);
+        }
+        if rank > 0 {
+            registers.extend((start..end).map(|index| (index, rank)));
+        }
+        start = end;
+    }
+    (start == REGISTERS).then_some(registers).ok_or(CORRUPT)
+}
+
+/// Returns the sparse value with these registers, or `None` if that encoding cannot hold them.
+fn encode_sparse(registers: &[Register]) -> Option<Bytes> {
+    let mut value = HEADER.to_vec();
+    value[ENCODING] = SPARSE;
+    let push_zeros = |value: &mut Vec<u8>, count: usize| match count {
+        0 => {}
+        1..=ZERO_RUN_MAX => value.push(count as u8 - 1),
+        _ => value.extend((0x4000 | (count as u16 - 1)).to_be_bytes()),
+    };
+
+    let mut start = 0;
+    let runs = registers.chunk_by(|&(index, rank), next| *next == (index + 1, rank));
+    for run in runs.flat_map(|run| run.chunks(RANK_RUN_MAX)) {
+        let (index, rank) = run[0];
+        if rank > SPARSE_RANK_MAX {
+            return None;
+        }
+        push_zeros(&mut value, index - start);
+        value.push(0x80 | (rank - 1) << 2 | (run.len() as u8 - 1));
+        start = index + run.len();
+    }
+    push_zeros(&mut value, REGISTERS - start);
+    (value.len() <= SPARSE_BYTES_MAX).then(|| value.into())
 }
 
 /// The correction for the registers that are zero. `x` is their share.
@@ -211,12 +315,10 @@ fn pfadd(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     }
 
     let mut registers = Registers::of(draft, call.keys())?;
-    let mut has_changed = draft.get(key).is_none();
-    for (index, rank) in places {
-        has_changed |= registers.raise(index, rank);
-    }
+    draft.spend(VISIT_WORK_BYTES * call.len())?;
+    let has_changed = registers.raise(places) || draft.get(key).is_none();
     if has_changed {
-        draft.update(key, registers.to_dense())?;
+        draft.update(key, registers.into_value())?;
     }
     Ok(has_changed.into())
 }
@@ -256,13 +358,49 @@ fn pfcount(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
 /// `PFMERGE destination source…`. The destination is a source too.
 fn pfmerge(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let union = Registers::of(draft, call.keys())?;
-    draft.update(call.key(), union.to_dense())?;
+    draft.update(call.key(), union.into_value())?;
     Ok(Reply::OK)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::testing::{Keyspace, expect};
+
+    fn elements(numbers: std::ops::Range<usize>) -> String {
+        String::from_iter(numbers.map(|number| format!(" {number}")))
+    }
+
+    /// The bytes are those that Redis stores.
+    #[test]
+    fn few_elements_are_sparse() {
+        expect(
+            r#"PFADD a a b c => 1
+            GET a => "HYLL\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x00\x80`\xf3\x80P\xb1\x84K\xfb\x80BZ""#,
+        );
+    }
+
+    #[test]
+    fn value_becomes_dense_when_it_outgrows_the_sparse_encoding_and_counts_the_same() {
+        let mut keyspace = Keyspace::default();
+        keyspace.expect(&format!("PFADD dense{} => 1", elements(0..3000)));
+        let empty = format!("SETRANGE dense 16 {}", "\0".repeat(12_288));
+        keyspace.expect(&format!("STRLEN dense => 12304\n{empty} => 12304"));
+
+        let mut lengths = Vec::new();
+        for first in (0..3000).step_by(100) {
+            for key in ["sparse", "dense"] {
+                keyspace.expect(&format!("PFADD {key}{} => 1", elements(first..first + 100)));
+            }
+            assert_eq!(
+                keyspace.reply("PFCOUNT sparse"),
+                keyspace.reply("PFCOUNT dense")
+            );
+            lengths.push(keyspace.reply("STRLEN sparse").parse::<usize>().unwrap());
+        }
+        lengths.retain(|length| *length != 12_304);
+        assert!(lengths[0] < 400 && (2800..=3000).contains(lengths.last().unwrap()));
+        assert_eq!(keyspace.reply("GET sparse"), keyspace.reply("GET dense"));
+    }
 
     #[test]
     fn elements_count_once() {
@@ -284,9 +422,9 @@ mod tests {
     }
 
     #[test]
-    fn new_element_is_a_small_delta() {
+    fn new_element_of_a_dense_value_is_a_small_delta() {
         let mut keyspace = Keyspace::default();
-        keyspace.expect("PFADD a x => 1");
+        keyspace.expect(&format!("PFADD a{} => 1", elements(0..3000)));
         let delta = keyspace.writes("PFADD a y").remove(0).delta;
         assert_eq!(delta.unwrap().value_bytes(), 3);
     }

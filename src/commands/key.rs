@@ -2,7 +2,6 @@
 
 use shoal_types::{Database, Entry, Kind, Value};
 
-use crate::draft::TOTAL_SETTING;
 use crate::table::commands;
 use crate::{Call, Draft, Error, Page, Reply};
 
@@ -49,8 +48,7 @@ fn rename(draft: &mut Draft, call: &Call, replaces: bool) -> Result<bool, Error>
     if source == destination || !replaces && draft.get(destination).is_some() {
         return Ok(false);
     }
-    draft.spend(entry.value.len())?;
-    draft.hold(entry.value.len())?;
+    hold_whole(draft, entry.value.len())?;
     draft.insert(destination, entry)?;
     Ok(draft.delete(source))
 }
@@ -59,16 +57,16 @@ fn rename(draft: &mut Draft, call: &Call, replaces: bool) -> Result<bool, Error>
 fn export(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
     let value = draft.get(call.key()).map(|entry| entry.value.clone());
     if let Some(Value::Tree(tree)) = &value {
-        if !draft.fits_in_frame(tree.packed_bytes()) {
-            return Err(Error::too_large(format!(
-                "collection of {} bytes is too large to move to another node ({TOTAL_SETTING})",
-                tree.packed_bytes()
-            )));
-        }
-        draft.spend(tree.packed_bytes())?;
-        draft.hold(tree.packed_bytes())?;
+        hold_whole(draft, tree.packed_bytes())?;
     }
     Ok(value.map(Value::into_bytes).into())
+}
+
+/// Accounts for a value that is about to travel in one record or reply.
+fn hold_whole(draft: &mut Draft, bytes: usize) -> Result<(), Error> {
+    draft.check_whole(bytes)?;
+    draft.spend(bytes)?;
+    draft.hold(bytes)
 }
 
 /// `page key cursor`: returns an encoded [`Page`] of a collection, other than the first.
@@ -123,8 +121,7 @@ fn copy(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         .cloned()
     {
         Some(entry) => {
-            draft.spend(entry.value.len())?;
-            draft.hold(entry.value.len())?;
+            hold_whole(draft, entry.value.len())?;
             draft.insert(destination, entry).map(|()| true.into())
         }
         None => Ok(false.into()),

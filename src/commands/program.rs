@@ -73,7 +73,7 @@ pub enum Abort {
     /// Other commands hold the working memory. The [`Draft`] must be discarded.
     #[error("other commands hold the working memory")]
     Busy,
-    /// A script needs more than its slot. The [`Draft`] must be discarded.
+    /// The commands need a transaction, usually because a script leaves its slot. The [`Draft`] must be discarded.
     #[error("the script uses several slots")]
     CrossSlot,
 }
@@ -202,8 +202,8 @@ impl Program {
     }
 
     /// Runs the program on `draft`, which must hold all of its keys. As in Redis, a call that fails
-    /// does not stop the others. `id` determines the versions of the writes, and its time must be
-    /// above all loaded versions.
+    /// does not stop the others, unless it exceeds a limit. `id` determines the versions of the
+    /// writes, and its time must be above all loaded versions.
     ///
     /// # Errors
     /// See [`Abort`].
@@ -238,7 +238,11 @@ impl Program {
             );
             return Ok(replies);
         }
-        self.run_calls(draft, run_script)
+        match self.run_calls(draft, run_script) {
+            // Only a transaction can undo its writes, and still delete those keys.
+            Err(Abort::TooLarge(_)) if !draft.stale.is_empty() => Err(Abort::CrossSlot),
+            result => result,
+        }
     }
 
     #[inline]
@@ -268,6 +272,11 @@ impl Program {
             }
 
             draft.check_size()?;
+            if let Some(limit) = reply.exceeded_limit()
+                && self.calls.len() > 1
+            {
+                return Err(Abort::TooLarge(limit.into()));
+            }
             replies.push(reply);
 
             if let Some(time) = started.map(|started| draft.clock().since(started).cpu)
@@ -339,6 +348,16 @@ mod tests {
             replies.unwrap()[..],
             [Reply::OK, failed.clone(), failed, Reply::Integer(-1)]
         );
+    }
+
+    #[test]
+    fn limit_in_one_call_aborts_the_others() {
+        let mut keyspace = Keyspace::default();
+        keyspace.expect("RPUSH jobs a => 1");
+        let oversized = format!("SETRANGE k {VALUE_BYTES_MAX} x");
+        let replies = keyspace.run(&program(&["LPOP jobs", &oversized]));
+        assert_matches!(replies, Err(Abort::TooLarge(limit)) if limit.contains("--max-value-size"));
+        keyspace.expect("LLEN jobs => 1");
     }
 
     #[test]

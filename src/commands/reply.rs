@@ -94,6 +94,16 @@ pub struct ReplySize {
 }
 
 impl Reply {
+    /// Returns the message if this is the error of a limit. That ends a script or a transaction, and
+    /// undoes its writes: it may have taken a job that it now cannot store.
+    #[must_use]
+    pub fn exceeded_limit(&self) -> Option<&str> {
+        match self {
+            Reply::Error(error) if error.code == Error::TOO_LARGE => Some(&error.message),
+            _ => None,
+        }
+    }
+
     /// The reply of a command that has nothing to report.
     pub const OK: Reply = Reply::status("OK");
 

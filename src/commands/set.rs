@@ -167,7 +167,7 @@ pub(crate) fn store(
     mut members: Vec<Scored<'_>>,
 ) -> Result<Reply, Error> {
     let name_bytes: usize = members.iter().map(|(name, _)| name.len()).sum();
-    draft.check_length(kind, name_bytes + members.len())?;
+    draft.check_whole(name_bytes + members.len())?;
     draft.spend(LOOKUP_WORK_BYTES / 2 * members.len() + 4 * name_bytes)?;
     // The names are packed, and then copied into a tree. A sorted set has each twice.
     draft.hold(name_bytes * if kind == Set { 2 } else { 4 })?;

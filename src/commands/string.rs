@@ -258,7 +258,7 @@ fn set_pairs(draft: &mut Draft, call: &Call) -> Result<(), Error> {
     }
     let values = || call.from(2).step_by(2);
     for value in values() {
-        draft.check_length(Kind::String, value.len())?;
+        draft.check_length(value.len())?;
     }
     for (key, value) in call.keys().iter().zip(values()) {
         store(draft, key, value, None)?;
@@ -322,7 +322,7 @@ fn setrange(draft: &mut Draft, call: &Call) -> Result<Reply, Error> {
         return Ok(Reply::count(old_length));
     }
     let end = offset.saturating_add(bytes.len());
-    draft.check_length(Kind::String, end)?;
+    draft.check_length(end)?;
     draft
         .splice(call.key(), Splice::new(offset..end, bytes.clone()))
         .map(Reply::count)

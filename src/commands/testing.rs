@@ -96,7 +96,7 @@ impl Keyspace {
             now: UptimeMs(5),
             seed: self.requests << 32,
             value_bytes_max,
-            collection_bytes_max: value_bytes_max,
+            request_bytes_max: total_bytes_max,
             total_bytes_max,
             memory_of: |_, entry| 100 + entry.value.len(),
             clock,

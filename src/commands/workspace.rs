@@ -251,6 +251,12 @@ impl Workspace {
         )))
     }
 
+    /// Takes the keys that a refused write of this run was to replace. They must be deleted even if
+    /// the transaction is undone.
+    pub fn take_stale_keys(&mut self) -> Vec<Key> {
+        mem::take(&mut self.draft.stale)
+    }
+
     /// The statistics of the run.
     pub fn tally(&mut self) -> &mut Tally {
         &mut self.draft.tally

@@ -60,6 +60,8 @@ const SOURCES: &[Kind] = &[SortedSet, Kind::Set];
 /// Removing more than one in this many members rebuilds the index, which is then faster than the
 /// lookups.
 const REBUILD_SHARE: usize = 16;
+/// What a member takes apart from its name, which is in the index and in the order.
+const MEMBER_OVERHEAD_BYTES_MAX: usize = 32;
 
 pub(crate) fn encode_score(score: f64) -> [u8; SCORE_BYTES] {
     let bits = (score + 0.0).to_bits();
@@ -156,7 +158,12 @@ fn remove_from_index(
             .map(|(name, score)| (score, name))
     };
 
-    let kept_bytes = set.sequence.packed_bytes() / len * (len - ranks.len());
+    // The members that stay can be much longer than the average.
+    let bytes = set.sequence.packed_bytes();
+    let removed_bytes_max =
+        removed(false).map(|(_, name)| 2 * name.len() + MEMBER_OVERHEAD_BYTES_MAX);
+    let kept_bytes_min = bytes.saturating_sub(removed_bytes_max.sum());
+    let kept_bytes = kept_bytes_min.max(bytes / len * (len - ranks.len()));
     if ranks.len() > REBUILD_SHARE.max(len / REBUILD_SHARE) && draft.fits_in_frame(kept_bytes) {
         draft.spend(VISIT_WORK_BYTES * len + set.sequence.packed_bytes())?;
         draft.hold(kept_bytes)?;

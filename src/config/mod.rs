@@ -468,7 +468,6 @@ impl Config {
 
         let body = "max-body-memory";
         let sizes = [
-            ("Collection", store.collection_bytes_max(), "max-memory"),
             (
                 "Reply, or values written whole in one slot",
                 read_bytes,

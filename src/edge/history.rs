@@ -68,7 +68,7 @@ impl History {
                 duration_ms: now.since(started),
                 counts: totals.since(&before),
                 memory_bytes: node.store().bytes(),
-                memory_bytes_max: node.store().bytes_max(),
+                memory_bytes_max: node.store().limit_bytes(),
                 evicted_age_s: node.metrics.evicted_age.get(),
             };
             (started, before) = (now, totals);

@@ -131,7 +131,7 @@ fn handshake(head: &str) {
 
 /// Returns seed inputs for the fuzzer to mutate.
 pub fn corpus() -> Vec<Vec<u8>> {
-    let upgrade = b"GET /internal/link HTTP/1.1\r\nshoal-cluster: fuzz\r\nshoal-protocols: 1\r\nshoal-key: 00ff00ff\r\n\r\n";
+    let upgrade = b"GET /internal/link HTTP/1.1\r\nshoal-cluster: fuzz\r\nshoal-protocols: 2\r\nshoal-key: 00ff00ff\r\n\r\n";
     let mut packet = Packet::new(UptimeMs::default());
     packet.push(&"message");
     vec![

@@ -126,7 +126,7 @@ async fn accept(stream: &mut TcpStream) -> bool {
 async fn accept_lane(stream: &mut TcpStream) -> Lane {
     let head = read_upgrade_request(stream).await;
     stream
-        .write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n\r\n")
+        .write_all(b"HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 2\r\n\r\n")
         .await
         .unwrap();
     Lane::parse(

@@ -51,7 +51,7 @@ struct Stopwatch {
 }
 
 /// A limit that ends a script.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Limit {
     /// The CPU time is used up.
     #[error("script exceeded its time limit (a quarter of --request-timeout)")]
@@ -67,6 +67,9 @@ pub enum Limit {
         "script pattern too long: limit is 256 bytes, and less for a set such as [a-z] on a string over 128 KiB"
     )]
     Pattern,
+    /// One of its commands has exceeded a limit, with this message.
+    #[error("{0}")]
+    Command(String),
 }
 
 /// What a script may still use. Clones share the state.
@@ -118,7 +121,7 @@ impl Stopwatch {
                 self.exceeded = Some(Limit::Overload);
             }
         }
-        self.exceeded
+        self.exceeded.clone()
     }
 }
 
@@ -133,8 +136,10 @@ impl Budget {
     /// Fails if any limit is exceeded. Native loops must call this in each iteration.
     pub(crate) fn check(&self) -> mlua::Result<()> {
         let mut exceeded = self.exceeded.lock();
-        *exceeded = exceeded.or_else(exceeded_time);
-        exceeded.map_or(Ok(()), |limit| Err(mlua::Error::runtime(limit)))
+        *exceeded = exceeded.take().or_else(exceeded_time);
+        exceeded
+            .as_ref()
+            .map_or(Ok(()), |limit| Err(mlua::Error::runtime(limit)))
     }
 
     /// Like `check`, before a buffer outside the script's heap grows to `bytes`.
@@ -154,7 +159,7 @@ impl Budget {
     }
 
     pub(crate) fn exceeded(&self) -> Option<Limit> {
-        *self.exceeded.lock()
+        self.exceeded.lock().clone()
     }
 
     /// Prepares for the next script.

@@ -184,6 +184,10 @@ impl Execution {
             if let Some((command, arguments)) = self.pending.take() {
                 self.tally.add_script_call(command, arguments, &reply);
             }
+            if let Some(limit) = reply.exceeded_limit() {
+                self.vm.budget.exceed(Limit::Command(limit.into()));
+                return Ok(Step::Done(Reply::Null));
+            }
 
             let (thread, arguments) = match self.thread.take() {
                 Some(thread) => (

@@ -83,19 +83,25 @@ fn limits_cannot_be_caught() {
             "local s, t = ('a'):rep(1e6), {} local u = {s .. 'a', s .. 'b'} for i = 1, 9000 do t[i] = u[i % 2 + 1] end table.sort(t)",
             Limit::Time,
         ),
-        ("local s = 'x' while true do s = s .. s end", memory),
-        ("local t = {} for i = 1, 1e9 do t[i] = {} end", memory),
+        ("local s = 'x' while true do s = s .. s end", memory.clone()),
+        (
+            "local t = {} for i = 1, 1e9 do t[i] = {} end",
+            memory.clone(),
+        ),
         (
             "local s, t = ('0'):rep(1e6), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))",
-            memory,
+            memory.clone(),
         ),
-        ("string.rep('x', 1e9)", memory),
-        ("cjson.decode('[' .. ('[],'):rep(2e5) .. '1]')", memory),
-        (&format!("{shared} cjson.encode(t)"), memory),
-        (&format!("{shared} cmsgpack.pack(t)"), memory),
+        ("string.rep('x', 1e9)", memory.clone()),
+        (
+            "cjson.decode('[' .. ('[],'):rep(2e5) .. '1]')",
+            memory.clone(),
+        ),
+        (&format!("{shared} cjson.encode(t)"), memory.clone()),
+        (&format!("{shared} cmsgpack.pack(t)"), memory.clone()),
         (
             "local s = ('x'):rep(1e6) redis.call('echo', s, s, s, s, s)",
-            memory,
+            memory.clone(),
         ),
         (
             "local _ = ('a'):find(('a'):rep(257), 1, true)",
@@ -121,7 +127,7 @@ fn limits_cannot_be_caught() {
             );
 
             let (result, mut vm) = run_in(Vm::new(BYTES_MAX), time, &source, &[]);
-            assert_eq!(result, Err(limit), "{source}");
+            assert_eq!(result, Err(limit.clone()), "{source}");
             if vm.reset() {
                 assert_eq!(
                     run_in(vm, AMPLE, "return #('x'):rep(2e6)", &[]).0.unwrap(),
@@ -140,7 +146,7 @@ fn limits_cannot_be_caught() {
             &[]
         )
         .0,
-        Err(memory)
+        Err(memory.clone())
     );
 }
 

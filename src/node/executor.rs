@@ -511,7 +511,7 @@ impl Executor {
             now,
             seed: splitmix::mix(now.0 << 32 ^ self.programs.fetch_add(1, Relaxed)),
             value_bytes_max,
-            collection_bytes_max: self.replicas.store().collection_bytes_max(),
+            request_bytes_max: self.request_bytes_max(),
             total_bytes_max: self.read_bytes_max.max(value_bytes_max),
             memory_of: crate::store::memory_of,
             clock: self.clock.work_clock(),

@@ -24,9 +24,8 @@ use tokio::time::{Instant, sleep};
 use super::patterns::{Patterns, Unmatched};
 use super::{Batch, Census, KEYSPACE_PREFIX, Message, Namespace, Refusal, Reply, is_keyspace};
 use crate::runtime::{Account, MemoryPermit, NodeClock, spawn};
-use crate::store::allocated;
 use crate::telemetry::Metrics;
-use crate::types::{Events, Key, NodeId, glob, is_injected, packed};
+use crate::types::{Events, Key, NodeId, allocated, glob, is_injected, packed};
 
 /// The maximum number of distinct patterns of one tenant.
 const PATTERNS_MAX: usize = 4096;

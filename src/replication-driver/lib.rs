@@ -27,6 +27,7 @@ mod context;
 mod control;
 mod journal;
 mod maintenance;
+mod memory;
 mod numbers;
 mod open;
 mod outbox;
@@ -582,6 +583,15 @@ impl Replicas {
     pub fn waiting_slots(&self) -> usize {
         self.control
             .inspect(|control| control.waiting_slots().count())
+            .unwrap_or(0)
+            .max(self.stopped_slots())
+    }
+
+    /// Returns the number of those that no eviction and no delay makes room for.
+    pub fn stopped_slots(&self) -> usize {
+        let memory = self.shards.memory.recent_shortage();
+        self.control
+            .inspect(|control| control.stopped_slots(memory).count())
             .unwrap_or(0)
     }
 

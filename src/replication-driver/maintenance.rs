@@ -1,5 +1,5 @@
-//! The periodic work of the shards: ticks, expiration, freeing flushed entries, and changes of the
-//! memory budget.
+//! The periodic work of the shards: ticks, expiration, freeing flushed entries and large
+//! collections, and changes of the memory budget.
 //!
 //! Invariant: no read depends on this work, because expired and flushed entries are hidden until
 //! they are freed.
@@ -54,6 +54,8 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         })
         .await;
         sweep(&shards, &mut next_shard, Sweep::All, SPARSE_VISITS_PER_TICK);
+
+        repeat(next_tick, || store.free_garbage().then_some(1)).await;
 
         // Even a small flush makes this visit the whole store.
         repeat(next_tick, || {

@@ -141,9 +141,9 @@ pub enum Refusal {
     /// Too many requests are in flight.
     #[error("node overloaded: too many requests in flight")]
     Overloaded,
-    /// A replica is out of memory, and its eviction policy does not let it evict enough entries.
+    /// A replica has no room for what the write adds, even if it evicts all that it may.
     #[error(
-        "out of memory: --eviction-policy allows no further key to be evicted; delete keys, set TTLs or raise --max-memory"
+        "out of memory: --eviction-policy allows no further key to be evicted, or one key nearly fills a node; delete keys, set TTLs or raise --max-memory"
     )]
     OutOfMemory,
     /// The replies of a write would take this many bytes, which is more than its coordinator has
@@ -169,10 +169,7 @@ pub enum Refusal {
 
 impl From<StoreError> for Refusal {
     fn from(error: StoreError) -> Refusal {
-        match error {
-            StoreError::TooLarge { .. } => Refusal::TooLarge(error.to_string()),
-            StoreError::OutOfMemory => Refusal::OutOfMemory,
-        }
+        Refusal::TooLarge(error.to_string())
     }
 }
 

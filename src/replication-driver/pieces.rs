@@ -12,7 +12,7 @@ use std::mem::replace;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
-use shoal_store::cost_of;
+use shoal_store::{EvictionPolicy, cost_of};
 use shoal_types::{Delta, Entry, Key, Kind, Sequence, Slot, Version, packed};
 
 /// Clients can shorten a prefix while its digest is on its way, so a piece repeats
@@ -55,6 +55,9 @@ struct Prefix {
     /// The number of elements that were missing after the last piece.
     missing: usize,
     piece_bytes: usize,
+    /// See [`Piece::cost`].
+    cost: usize,
+    has_ttl: bool,
 }
 
 impl Wanted {
@@ -123,6 +126,7 @@ impl Prefixes {
             entry,
             start,
             len,
+            cost,
             ..
         }: &Piece,
     ) -> Option<Entry> {
@@ -131,13 +135,19 @@ impl Prefixes {
             elements: Sequence::default(),
             missing: usize::MAX,
             piece_bytes: PIECE_BYTES[0],
+            cost: 0,
+            has_ttl: false,
         };
+        let prefix = self.0.entry(key.clone()).or_insert(empty);
+        prefix.cost = *cost;
+        prefix.has_ttl = entry.expiry.is_some();
         let Prefix {
             version,
             elements,
             missing,
             piece_bytes,
-        } = self.0.entry(key.clone()).or_insert(empty);
+            ..
+        } = prefix;
 
         if replace(version, entry.version) != entry.version {
             *elements = Sequence::default();
@@ -189,6 +199,23 @@ impl Prefixes {
 
     pub(crate) fn retain(&mut self, is_kept: impl Fn(&Key) -> bool) {
         self.0.retain(|key, _| is_kept(key));
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.0.keys()
+    }
+
+    /// Returns the whole size of a collection that is arriving, or 0.
+    pub(crate) fn cost_of(&self, key: &Key) -> usize {
+        self.0.get(key).map_or(0, |prefix| prefix.cost)
+    }
+
+    /// Returns the whole size of the collections that `policy` will not evict. Writes must leave
+    /// room for them.
+    pub(crate) fn reserved_bytes(&self, policy: EvictionPolicy) -> usize {
+        let prefixes = self.0.values();
+        let protected = prefixes.filter(|prefix| !policy.evicts(prefix.has_ttl));
+        protected.map(|prefix| prefix.cost).sum()
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {

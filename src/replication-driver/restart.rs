@@ -156,11 +156,12 @@ impl Loaded {
                 SavedRecord::Entry(key, entry, idle_ms) => {
                     self.put(store, &key, &entry, saved_at - idle_ms, now);
                 }
-                SavedRecord::Piece(piece) if piece.cost > store.bytes_max() => {
-                    if is_protected(store, &piece.entry) {
-                        self.skip(store, piece.key.slot());
-                    }
+                SavedRecord::Piece(piece)
+                    if !self.fits(store, &piece.key, &piece.entry, piece.cost) =>
+                {
+                    self.skip(store, piece.key.slot());
                 }
+                SavedRecord::Piece(piece) if self.is_dropped(store, &piece) => {}
                 SavedRecord::Piece(piece) => {
                     if let Some(entry) = self.add_piece(store, &piece, now) {
                         self.put(store, &piece.key, &entry, saved_at - piece.idle_ms, now);
@@ -172,29 +173,36 @@ impl Loaded {
         Ok(())
     }
 
+    /// Returns what [`Loaded::restore`] will make of the slots.
+    pub fn outcome(&self, restore: &Restore) -> Restored {
+        let mut outcome = Restored::default();
+        for (slot, saved) in &self.replicas {
+            match restore.check(*slot, &saved.state) {
+                Ok(()) if self.skipped.contains(*slot) => outcome.skipped += 1,
+                Ok(()) => outcome.restored += 1,
+                Err(rejection) => outcome.rejected.push(rejection),
+            }
+        }
+        outcome
+    }
+
     /// Makes replicas of the slots that `restore` accepts, and deletes the entries of all others.
     /// Call this just before [`Replicas::join`].
-    pub fn restore(mut self, replicas: &Replicas, restore: &Restore) -> Restored {
+    pub fn restore(mut self, replicas: &Replicas, restore: &Restore) {
         for (slot, row) in restore.rows() {
             replicas.context.tell(Input::Row(slot, row));
         }
 
-        let mut outcome = Restored::default();
         for slot in Slot::all() {
             let mut shard = replicas.lock(slot, 0);
-            let loaded = self.replicas.remove(&slot);
-            match loaded.map(|saved| (restore.check(slot, &saved.state), saved)) {
-                Some((Ok(()), saved)) if !self.skipped.contains(slot) => {
-                    shard.restore(saved);
-                    outcome.restored += 1;
-                }
-                Some((Ok(()), _)) => outcome.skipped += 1,
-                Some((Err(rejection), _)) => outcome.rejected.push(rejection),
-                None => {}
+            if let Some(saved) = self.replicas.remove(&slot)
+                && restore.check(slot, &saved.state).is_ok()
+                && !self.skipped.contains(slot)
+            {
+                shard.restore(saved);
             }
             shard.free(slot);
         }
-        outcome
     }
 
     /// Returns the collection once it is complete. Until then, its elements displace other entries.
@@ -212,15 +220,24 @@ impl Loaded {
             return;
         }
 
-        let mut shard = lock(store, key.slot());
-        let fits = self.has_fit_before || cost_of(key, entry) <= shard.protected_room();
-        if is_protected(store, entry) && !fits {
-            drop(shard);
+        if !self.fits(store, key, entry, cost_of(key, entry)) {
             return self.skip(store, key.slot());
         }
-        shard.put(key, entry, false, used_at, now);
-        drop(shard);
+        lock(store, key.slot()).put(key, entry, false, used_at, now);
         store.finish_writes(now, drop);
+    }
+
+    /// Returns whether an entry of that `cost` may be evicted, or has room.
+    fn fits(&self, store: &Store, key: &Key, entry: &Entry, cost: usize) -> bool {
+        self.has_fit_before
+            || !is_protected(store, entry)
+            || cost <= lock(store, key.slot()).room_with_reserve()
+    }
+
+    /// Returns whether the collection would not stay in the store.
+    fn is_dropped(&self, store: &Store, piece: &Piece) -> bool {
+        self.skipped.contains(piece.key.slot())
+            || piece.cost > store.bytes_max() && !is_protected(store, &piece.entry)
     }
 
     /// Gives up a slot, because an entry that may not be evicted does not fit.

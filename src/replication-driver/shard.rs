@@ -29,11 +29,11 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::commits::Commits;
 use crate::context::{Context, ToShards};
+use crate::memory::MemoryState;
 use crate::outcome::{Answer, Outcome, Refusal};
 use crate::pacing::Pacer;
 use crate::payload::{Cache, DataMessage};
 use crate::pieces::Prefixes;
-use crate::transfer::MemoryState;
 use crate::watches::Watches;
 
 /// The number of commands after which requests get their turn on a worker.

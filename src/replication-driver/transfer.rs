@@ -1,18 +1,10 @@
-//! The contents of transfers (rule 8), and the state of the memory that they depend on (rule 9).
-//!
-//! Invariant: a chunk evicts nothing before `Control` knows that memory is short, and has kept its
-//! transfer.
+//! The contents of transfers (rule 8).
 
-use std::sync::Arc;
-
-use parking_lot::Mutex;
 use shoal_replication::Instance;
-use shoal_replication::control::{Input, Memory};
 use shoal_replication::logs::{Chunk, Cursor};
 use shoal_store::{Listed, ShardGuard, cost_of};
 use shoal_types::{Moment, Position, Slot, UptimeMs, is_injected};
 
-use crate::context::Context;
 use crate::payload::{Cache, Digest, Entries, fingerprint};
 use crate::pieces::{PIECE_BYTES, Piece, Prefixes, Wanted, is_split};
 
@@ -20,11 +12,6 @@ use crate::pieces::{PIECE_BYTES, Piece, Prefixes, Wanted, is_split};
 pub(crate) const CHUNK_BYTES: usize = PIECE_BYTES[0];
 /// If two replicas differ by less about an entry's last use, that is only the delay of messages.
 const MISSED_USE_MS: u64 = 250;
-/// The last `1 / RESERVED_SHARE` of the budget does not count as free. If repair took it, the next
-/// writes would evict, or fail if they cannot.
-const RESERVED_SHARE: usize = 8;
-/// A store has no free memory for this long after a chunk has not fit.
-const SHORTAGE_MS: u64 = 5000;
 
 /// A learner's request for a chunk.
 pub(crate) struct Fetch {
@@ -188,131 +175,4 @@ pub(crate) fn cost(chunk: &Chunk<Cache>) -> usize {
         .iter()
         .map(|(key, entry)| cost_of(key, entry))
         .sum()
-}
-
-/// Tells `Control` what it takes for this node to store more.
-pub(crate) struct MemoryState {
-    context: Arc<Context>,
-    state: Mutex<Reported>,
-}
-
-struct Reported {
-    memory: Memory,
-    /// Whether the shards have the commands that follow from `memory`.
-    is_considered: bool,
-    /// What the last chunk that did not fit has shown, and until when that counts.
-    shortage: (Memory, UptimeMs),
-}
-
-impl MemoryState {
-    pub(crate) fn new(context: Arc<Context>) -> MemoryState {
-        let state = Reported {
-            memory: Memory::Free,
-            is_considered: true,
-            shortage: (Memory::Free, UptimeMs::default()),
-        };
-        MemoryState {
-            context,
-            state: Mutex::new(state),
-        }
-    }
-
-    /// The caller must have locked no shard.
-    pub(crate) fn measure(&self) {
-        let Context { store, clock, .. } = &*self.context;
-        let is_full = store.is_overfull();
-        let is_short = store.bytes() > store.bytes_max() - store.bytes_max() / RESERVED_SHARE;
-        let mut state = self.state.lock();
-        let memory = if clock.uptime_ms() < state.shortage.1 {
-            state.shortage.0
-        } else if is_short {
-            Memory::Evicting
-        } else {
-            Memory::Free
-        };
-        self.report(&mut state, with_writes(memory, is_full));
-    }
-
-    /// Reports a full store at once, because it has to take every record until the primaries know.
-    pub(crate) fn check_full(&self, store: &ShardGuard<'_>) {
-        if store.is_overfull() {
-            let state = &mut *self.state.lock();
-            self.report(state, with_writes(state.memory, true));
-        }
-    }
-
-    /// Returns whether a shard may install a chunk. If not, it must ignore the chunk, which is then
-    /// fetched again.
-    pub(crate) fn admits(
-        &self,
-        chunk: &Chunk<Cache>,
-        shard: &ShardGuard<'_>,
-        now: UptimeMs,
-    ) -> bool {
-        let reserved = self.context.store.bytes_max() / RESERVED_SHARE;
-        let policy = self.context.store.policy();
-
-        let whole = chunk
-            .entries
-            .new
-            .iter()
-            .map(|(key, entry, _)| (entry, cost_of(key, entry)));
-        let costs = whole.chain(
-            chunk
-                .entries
-                .pieces
-                .iter()
-                .map(|piece| (&piece.entry, piece.cost)),
-        );
-        let arrived: usize = chunk.entries.pieces.iter().map(Piece::arrived_cost).sum();
-
-        let protected = costs
-            .clone()
-            .filter(|(entry, _)| !policy.evicts(entry.expiry.is_some()));
-        let needed = if protected.map(|(_, cost)| cost).sum::<usize>() > shard.protected_room() {
-            Memory::Exhausted
-        } else if costs
-            .map(|(_, cost)| cost)
-            .sum::<usize>()
-            .saturating_sub(arrived)
-            > shard.free_bytes().saturating_sub(reserved)
-        {
-            Memory::Evicting
-        } else {
-            return true;
-        };
-
-        let state = &mut *self.state.lock();
-        if let Memory::Free | Memory::Evicting | Memory::Tight = state.memory {
-            state.shortage = (needed, now + SHORTAGE_MS);
-            self.report(state, with_writes(needed, state.memory.refuses_writes()));
-        }
-        matches!(state.memory, Memory::Evicting | Memory::Tight) && state.is_considered
-    }
-
-    pub(crate) fn is_exhausted(&self) -> bool {
-        matches!(self.state.lock().memory, Memory::Exhausted | Memory::Full)
-    }
-
-    pub(crate) fn set_considered(&self, memory: Memory) {
-        let mut state = self.state.lock();
-        state.is_considered = state.memory == memory;
-    }
-
-    fn report(&self, state: &mut Reported, memory: Memory) {
-        if state.memory != memory {
-            state.memory = memory;
-            state.is_considered = false;
-            self.context.tell(Input::Memory(memory));
-        }
-    }
-}
-
-/// Returns the state of a node that has this `room` for slots, and may be too full for writes.
-fn with_writes(room: Memory, is_full: bool) -> Memory {
-    match room {
-        _ if !is_full => room,
-        Memory::Exhausted | Memory::Full => Memory::Full,
-        Memory::Free | Memory::Evicting | Memory::Tight => Memory::Tight,
-    }
 }

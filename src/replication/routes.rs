@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use shoal_types::{Slot, UptimeMs, prefetch, splitmix};
+use shoal_types::{Demand, Room, Slot, UptimeMs, prefetch, splitmix};
 
 use crate::logs::Refusal;
 use crate::{Condition, Config, Instance, Row};
@@ -26,8 +26,8 @@ pub enum Update {
     Lease(Instance, UptimeMs),
     /// The quorum lease lasts until the given time.
     QuorumLease(UptimeMs),
-    /// Whether a node is unable to free memory.
-    Full(Instance, bool),
+    /// What another node has left for writes.
+    Room(Instance, Room),
     /// A node is forgotten.
     Forget(Instance),
 }
@@ -42,7 +42,7 @@ pub struct Routes {
     recent: Vec<Option<Arc<[Instance]>>>,
     leases: BTreeMap<Instance, UptimeMs>,
     quorum_lease: UptimeMs,
-    full: Vec<Instance>,
+    rooms: BTreeMap<Instance, Room>,
 }
 
 impl Routes {
@@ -56,7 +56,7 @@ impl Routes {
             recent,
             leases: BTreeMap::new(),
             quorum_lease: UptimeMs::default(),
-            full: Vec::new(),
+            rooms: BTreeMap::new(),
         }
     }
 
@@ -67,12 +67,12 @@ impl Routes {
             Update::Serving(slot, is_serving) => self.slots[slot.index()].1 = is_serving,
             Update::Lease(node, until) => _ = self.leases.insert(node, until),
             Update::QuorumLease(until) => self.quorum_lease = until,
-            Update::Full(node, true) => self.full.push(node),
-            Update::Full(node, false) => self.full.retain(|other| *other != node),
+            Update::Room(node, Room::UNLIMITED) => _ = self.rooms.remove(&node),
+            Update::Room(node, room) => _ = self.rooms.insert(node, room),
             Update::Forget(node) => {
                 self.leases.remove(&node);
                 self.recent.fill(None);
-                self.apply(Update::Full(node, false));
+                self.rooms.remove(&node);
             }
         }
     }
@@ -131,10 +131,12 @@ impl Routes {
         }
     }
 
-    pub(crate) fn has_full_member(&self, slot: Slot) -> bool {
-        self.full
-            .iter()
-            .any(|node| self.row(slot).is_some_and(|row| row.isr.contains(node)))
+    /// Returns whether the slot's other members have room for a write.
+    pub(crate) fn admits(&self, slot: Slot, demand: Demand) -> bool {
+        let members = self.row(slot).into_iter().flat_map(|row| row.isr.iter());
+        members
+            .filter_map(|node| self.rooms.get(node))
+            .all(|room| room.admits(demand))
     }
 
     /// Lets slots share equal ISRs, so that requests find them in the CPU's cache.

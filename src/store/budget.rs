@@ -11,9 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 
 use shoal_types::{Moment, UptimeMs};
 
-use super::Store;
 use super::buffers::Buffers;
+use super::garbage::Garbage;
 use super::reads::Reads;
+use super::{EvictionPolicy, Store};
 
 /// An entry may be evicted before one that is older by `1 / AGE_SHARE` of its age.
 pub(super) const AGE_SHARE: u64 = 16;
@@ -23,7 +24,9 @@ const NEVER: i64 = i64::MAX;
 pub(super) struct Budget {
     /// It follows [`Store::bytes_max`] in [`Store::resize`].
     pub(super) bytes_max: AtomicUsize,
+    pub(super) policy: EvictionPolicy,
     pub(super) buffers: Buffers,
+    pub(super) garbage: Garbage,
     pub(super) reads: Reads,
     /// Indexed by [`Usage`]. A shard adds its changes when it is unlocked.
     totals: [AtomicUsize; Usage::ALL.len()],
@@ -51,10 +54,12 @@ impl Usage {
 }
 
 impl Budget {
-    pub(super) fn new(bytes_max: usize, shards: usize) -> Budget {
+    pub(super) fn new(bytes_max: usize, policy: EvictionPolicy, shards: usize) -> Budget {
         Budget {
             bytes_max: bytes_max.into(),
+            policy,
             buffers: Buffers::new(),
+            garbage: Garbage::default(),
             reads: Reads::default(),
             totals: <_>::default(),
             oldest: (0..shards).map(|_| NEVER.into()).collect(),
@@ -67,9 +72,10 @@ impl Budget {
         self.bytes_max.load(Relaxed)
     }
 
-    /// Returns what the buffers leave to the entries.
+    /// Returns the size from which entries are evicted: the limit, or what the buffers leave.
     pub(super) fn entry_bytes_max(&self) -> usize {
-        self.buffers.remainder_of(self.bytes_max())
+        let remainder = self.buffers.remainder_of(self.bytes_max());
+        remainder.min(self.limit_bytes())
     }
 
     pub(super) fn total(&self, usage: Usage) -> usize {
@@ -140,6 +146,7 @@ impl Store {
         if self.budget.is_exceeded.load(Relaxed) {
             self.trim(now, &evicted);
         }
+        self.displace_garbage();
         self.defragment();
     }
 
@@ -152,5 +159,6 @@ impl Store {
             self.lock(shard).trim(now);
             evicted(shard);
         }
+        self.displace_garbage();
     }
 }

@@ -159,7 +159,8 @@ impl Store {
             let recoverable = heap
                 .fragmented_bytes()
                 .saturating_sub(self.tolerated_fragmentation());
-            let others = resident.saturating_sub(self.bytes() + recoverable) + KERNEL_BYTES;
+            let own = self.bytes() + self.budget.garbage.bytes() + recoverable;
+            let others = resident.saturating_sub(own) + KERNEL_BYTES;
             let bytes = bytes.max(self.budget.buffers.margin_bytes());
             let shortage = (self.bytes_max() + others + bytes).saturating_sub(container_bytes);
             let before = self.budget.buffers.shortage_bytes.swap(shortage, Relaxed);

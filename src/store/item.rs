@@ -22,12 +22,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use shoal_types::{
-    ContentType, Entry, Expiry, Key, Kind, Moment, Position, Sequence, Slot, UnixMs, UptimeMs,
-    Value, Version, prefetch,
+    ContentType, Entry, Expiry, Key, Kind, LARGE_ALLOCATION_BYTES, Moment, Position, Sequence,
+    Slot, UnixMs, UptimeMs, Value, Version, allocated, prefetch,
 };
-
-use super::EvictionPolicy;
-use super::cost;
 
 /// The maximum size of a value that is copied on read, in bytes. Larger values are
 /// reference-counted, so a read never copies much data while it holds the shard's lock.
@@ -131,7 +128,7 @@ impl Item {
         let key = key.as_bytes();
         let bytes = LIST_NODE
             + match Layout::of(key, entry) {
-                Layout::Small(_) => cost::allocated(packed_bytes(key, entry)),
+                Layout::Small(_) => allocated(packed_bytes(key, entry)),
                 Layout::Buffer(value) => Large::overhead(key, entry) + buffer_cost(value),
                 Layout::Tree(tree) => Large::overhead(key, entry) + tree.memory_bytes(),
                 Layout::NewTree(packed) => {
@@ -151,7 +148,7 @@ impl Item {
                     *content_type = ContentType::from_stored(content_type.as_str().as_bytes());
                 }
                 let copy = |bytes: &Bytes| match bytes.len() {
-                    cost::LARGE.. => bytes.clone(),
+                    LARGE_ALLOCATION_BYTES.. => bytes.clone(),
                     _ => Bytes::copy_from_slice(bytes),
                 };
                 match &mut large.entry.value {
@@ -171,19 +168,6 @@ impl Item {
         match older.filter(|older| older.tree().is_some() && self.tree().is_some()) {
             Some(older) => self.cost().saturating_sub(older.cost()) + Sequence::LEAF_BYTES_MAX,
             None => self.cost(),
-        }
-    }
-
-    /// Returns whether `entry`, which has that `cost`, may replace this one even in a full shard,
-    /// as a counter update does.
-    ///
-    /// Removing a TTL can add to the memory that eviction cannot free. Adding one takes a few bytes,
-    /// but frees the entry in the end.
-    pub(super) fn has_room_for(&self, entry: &Entry, cost: usize, policy: EvictionPolicy) -> bool {
-        match (self.has_ttl(), entry.expiry.is_some()) {
-            (true, false) if policy.evicts(true) => false,
-            (false, true) if entry.value.len() <= self.value_bytes() => true,
-            _ => cost <= self.cost(),
         }
     }
 
@@ -299,7 +283,7 @@ impl Item {
     pub(super) fn cost(&self) -> usize {
         let bytes = LIST_NODE
             + match &self.data {
-                Data::Small(packed) => cost::allocated(packed.len()),
+                Data::Small(packed) => allocated(packed.len()),
                 Data::Large(large) => large.cost(),
             };
         bytes.max(cost_min(self.key()))
@@ -313,7 +297,7 @@ fn cost_min(key: &[u8]) -> usize {
 }
 
 /// The size in bytes of an LRU list node, which holds an item and two pointers.
-const LIST_NODE: usize = cost::allocated(size_of::<Item>() + 2 * size_of::<usize>());
+const LIST_NODE: usize = allocated(size_of::<Item>() + 2 * size_of::<usize>());
 
 impl Layout<'_> {
     fn of<'a>(key: &[u8], entry: &'a Entry) -> Layout<'a> {
@@ -356,15 +340,13 @@ impl Large {
             .content_type
             .as_ref()
             .map_or(0, |text| text.as_str().len() + 2 * size_of::<usize>());
-        cost::allocated(size_of::<Large>())
-            + cost::allocated(key.len())
-            + cost::allocated(content_type)
+        allocated(size_of::<Large>()) + allocated(key.len()) + allocated(content_type)
     }
 }
 
 /// Returns the cost of a buffer, and of the three words with which it is shared.
 fn buffer_cost(bytes: &Bytes) -> usize {
-    cost::allocated(bytes.len()) + cost::allocated(3 * size_of::<usize>())
+    allocated(bytes.len()) + allocated(3 * size_of::<usize>())
 }
 
 fn packed_bytes(key: &[u8], entry: &Entry) -> usize {

@@ -13,16 +13,18 @@
 //!
 //! Memory accounting includes allocator overhead, so that resident memory stays close to the
 //! budget; see `store/cost.rs` and `store/defrag.rs`. Large buffers can displace entries; see
-//! `store/buffers.rs`.
+//! `store/buffers.rs`. `store/capacity.rs` says which writes fit.
 
 #![forbid(unsafe_code)]
 
 mod budget;
 mod buffers;
+mod capacity;
 mod cost;
 mod defrag;
 mod dropped;
 mod flush;
+mod garbage;
 mod hasher;
 mod heap;
 mod item;
@@ -46,7 +48,7 @@ use shoal_types::{Entry, Key, Slot, UptimeMs, shard_of, splitmix};
 
 use self::budget::{Budget, Usage};
 pub use self::buffers::BufferLimits;
-pub use self::cost::allocated;
+pub use self::capacity::Growth;
 use self::defrag::Defrag;
 pub use self::dropped::{DropReason, Dropped};
 pub use self::heap::Heap;
@@ -106,7 +108,7 @@ impl FromStr for EvictionPolicy {
     fn from_str(text: &str) -> Result<EvictionPolicy, &'static str> {
         EvictionPolicy::ALL
             .into_iter()
-            .find(|policy| policy.to_string() == text)
+            .find(|policy| policy.to_string().eq_ignore_ascii_case(text.trim()))
             .ok_or("expected allkeys-lru, volatile-lru or noeviction")
     }
 }
@@ -146,12 +148,6 @@ impl StoreConfig {
             policy,
         }
     }
-
-    /// See [`Store::collection_bytes_max`].
-    #[must_use]
-    pub fn collection_bytes_max(&self) -> usize {
-        collection_bytes_max(self.memory_bytes_max, self.value_bytes_max)
-    }
 }
 
 /// A thread-safe, in-memory store for a node's entries.
@@ -164,7 +160,6 @@ pub struct Store {
     defrag: Arc<Defrag>,
     heap: OnceLock<&'static dyn Heap>,
     value_bytes_max: usize,
-    policy: EvictionPolicy,
     /// Counts through the shards, which take turns in [`Store::free_flushed`].
     flush_cursor: AtomicUsize,
 }
@@ -193,7 +188,7 @@ impl Store {
             .saturating_add(Key::BYTES_MAX)
             .saturating_mul(ENTRIES_PER_SHARD_MIN);
         let shards = (memory_bytes_max / wanted).clamp(1, SHARDS_MAX);
-        let budget = Arc::new(Budget::new(memory_bytes_max, shards));
+        let budget = Arc::new(Budget::new(memory_bytes_max, policy, shards));
         let defrag = Arc::<Defrag>::default();
 
         // Each shard gets its own hash seed, which it uses for all of its hash tables.
@@ -220,7 +215,6 @@ impl Store {
             defrag,
             heap: OnceLock::new(),
             value_bytes_max,
-            policy,
             flush_cursor: AtomicUsize::new(0),
         }
     }
@@ -246,11 +240,6 @@ impl Store {
         self.shards[shard].lock()
     }
 
-    /// Returns whether the store [is overfull](Shard::is_overfull).
-    pub fn is_overfull(&self) -> bool {
-        self.lock(0).is_overfull()
-    }
-
     /// Runs the store's periodic maintenance. Call this every few seconds.
     pub fn tick(&self, now: UptimeMs) {
         self.free_container(0, now);
@@ -268,20 +257,13 @@ impl Store {
 
     /// Returns the eviction policy.
     pub fn policy(&self) -> EvictionPolicy {
-        self.policy
+        self.budget.policy
     }
 
     /// Returns the number of entries, including expired and flushed ones that have not been freed
     /// yet.
     pub fn len(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
-    }
-
-    /// Returns the size to which clients may grow a collection: an eighth of the resident memory,
-    /// or that of a string. The store takes a larger one, because another replica can have more
-    /// memory.
-    pub fn collection_bytes_max(&self) -> usize {
-        collection_bytes_max(self.bytes_max(), self.value_bytes_max)
     }
 
     /// Returns the size to which clients may grow a string, in bytes.
@@ -299,7 +281,7 @@ impl Store {
         self.budget.total(Usage::Entries)
     }
 
-    /// Returns the upper limit of [`Store::bytes`].
+    /// Returns the budget: the [limit](Store::limit_bytes), and what is set aside above it.
     pub fn bytes_max(&self) -> usize {
         self.bytes_max.load(Ordering::Relaxed)
     }
@@ -337,10 +319,6 @@ pub fn memory_of(key: &Key, entry: &Entry) -> usize {
 /// Like [`memory_of`], with a generous share of a hash table.
 pub fn cost_of(key: &Key, entry: &Entry) -> usize {
     memory_of(key, entry) + cost::TABLE_BYTES_PER_ITEM
-}
-
-fn collection_bytes_max(memory_bytes_max: usize, value_bytes_max: usize) -> usize {
-    value_bytes_max.max(memory_bytes_max / 15 * 2)
 }
 
 fn slots_of(shard: usize, shards: usize) -> Range<usize> {

@@ -51,7 +51,7 @@ impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {
         self.shard.publish();
         if !self.shard.garbage.is_empty() {
-            self.garbage = std::mem::take(&mut self.shard.garbage);
+            self.garbage = self.shard.take_small_garbage();
         }
     }
 }

@@ -58,19 +58,13 @@ impl Evicted {
     }
 }
 
-/// The reason a client's write is rejected. The store is unchanged.
+/// A string exceeds the size limit, or would not fit in an empty store. The store is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StoreError {
-    /// The value exceeds the size limit, or the entry would not fit in an empty shard.
-    #[error("entry too large: {bytes} bytes (limit {bytes_max})")]
-    TooLarge {
-        /// The size that exceeded the limit, in bytes: either the value's length or the entry's
-        /// total size.
-        bytes: usize,
-        /// The limit that was exceeded, in bytes.
-        bytes_max: usize,
-    },
-    /// The store is full of non-evictable entries.
-    #[error("out of memory: the store is full of keys without a TTL")]
-    OutOfMemory,
+#[error("entry too large: {bytes} bytes (limit {bytes_max})")]
+pub struct StoreError {
+    /// The size that exceeded the limit, in bytes: either the value's length or the entry's total
+    /// size.
+    pub bytes: usize,
+    /// The limit that was exceeded, in bytes.
+    pub bytes_max: usize,
 }

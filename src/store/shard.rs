@@ -11,9 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use shoal_types::{
-    Entry, Key, Kind, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected,
-};
+use shoal_types::{Entry, Key, Moment, Position, Sequence, Slot, UptimeMs, Version, is_injected};
 
 use super::budget::{Budget, Usage};
 use super::defrag::Defrag;
@@ -22,12 +20,8 @@ use super::flush::Flushes;
 use super::item::Item;
 use super::slots::Slots;
 use super::table::{Sweep, Table};
-use super::{Dropped, EvictionPolicy, Statistics, StoreConfig, StoreError};
+use super::{Dropped, Statistics, StoreConfig, garbage};
 
-/// The store reserves `1 / HEADROOM_SHARE` of its budget as headroom, which clients cannot fill
-/// with non-evictable entries. Primaries keep replicating writes until they learn that the store is
-/// overfull, and the headroom leaves space for those writes.
-const HEADROOM_SHARE: usize = 16;
 /// A last use that is at most this many milliseconds ago is rounded up to now. Transfers always
 /// arrive slightly late, so their exact times would put the LRU lists out of order and force
 /// frequent sorting.
@@ -50,7 +44,7 @@ pub struct Shard {
     pub(super) flushes: Flushes,
     dropped: DroppedQueue,
     number: usize,
-    budget: Arc<Budget>,
+    pub(super) budget: Arc<Budget>,
     /// The shard's part of each total of the budget, indexed by [`Usage`].
     published: [usize; Usage::ALL.len()],
     reserved_bytes: usize,
@@ -60,11 +54,11 @@ pub struct Shard {
     defrag: Arc<Defrag>,
     /// How much closer the heap has come to its limit since the shard was locked.
     grown_bytes: usize,
-    policy: EvictionPolicy,
-    value_bytes_max: usize,
+    pub(super) value_bytes_max: usize,
     pub(super) statistics: Statistics,
-    /// The large collections that were removed since the shard was locked.
-    pub(super) garbage: Vec<Arc<Sequence>>,
+    /// The large collections that were removed since the shard was locked, each with the bytes that
+    /// it does not share with its key's new value.
+    pub(super) garbage: Vec<(Arc<Sequence>, usize)>,
 }
 
 impl Shard {
@@ -89,7 +83,6 @@ impl Shard {
             needs_others: false,
             defrag,
             grown_bytes: 0,
-            policy: config.policy,
             value_bytes_max: config.value_bytes_max,
             statistics: Statistics::default(),
             garbage: Vec::new(),
@@ -164,7 +157,7 @@ impl Shard {
         }
     }
 
-    /// Sets the memory of the writes that were [checked](Shard::check), but have not been put yet.
+    /// Sets the memory of the writes and collections that were admitted, but have not been put yet.
     #[inline]
     pub fn set_reserved(&mut self, bytes: usize) {
         self.reserved_bytes = bytes;
@@ -178,56 +171,14 @@ impl Shard {
         self.needs_others |= grown_bytes > 0;
     }
 
-    /// Checks the writes of one client request before the primary orders them. Returns whether they
-    /// add data. Under `allkeys-lru`, every write does. Otherwise, one that fits in place of the
-    /// key's entry does not.
-    ///
-    /// # Errors
-    /// - [`StoreError::TooLarge`] if an entry exceeds a size limit.
-    /// - [`StoreError::OutOfMemory`] if eviction cannot free enough space.
-    pub fn check<'a>(
-        &self,
-        writes: impl Iterator<Item = (&'a Key, &'a Entry)>,
-    ) -> Result<bool, StoreError> {
-        let mut adds_data = false;
-        let mut has_space = true;
-        let mut total_bytes = self.total(Usage::Protected) + self.total(Usage::Reserved);
-
-        for (key, entry) in writes {
-            let cost = Item::cost_of(key, entry);
-            if entry.kind == Kind::String {
-                check_size(entry.value.len(), self.value_bytes_max)?;
-            }
-            check_size(cost, self.item_bytes_max())?;
-            total_bytes += cost;
-            if self.policy == EvictionPolicy::AllKeysLru {
-                adds_data = true;
-            } else if self.read(key, |older| older.has_room_for(entry, cost, self.policy))
-                != Some(true)
-            {
-                let replaced = self.tables[PROTECTED]
-                    .peek(key, Item::cost)
-                    .unwrap_or_default();
-                adds_data = true;
-                has_space &= total_bytes - replaced <= self.client_bytes_max();
-            }
-        }
-
-        if has_space {
-            Ok(adds_data)
-        } else {
-            Err(StoreError::OutOfMemory)
-        }
-    }
-
     /// Replaces the key's entry, whatever its version, and evicts others as needed. If nothing is
     /// left to evict, the store exceeds its budget.
     ///
     /// `is_unshared` says that the value's buffer holds nothing else, so that it can be kept
     /// without a copy. `used_at` is `now`, except for a transferred entry.
     ///
-    /// An entry that exceeds the budget, or a transferred one that would be the next to be evicted,
-    /// is dropped at once. The limit on strings does not apply, because the primary that has
+    /// An evictable entry that exceeds the budget, or a transferred one that would be the next to be
+    /// evicted, is dropped at once. The limit on strings does not apply, because the primary that has
     /// accepted one can have a higher limit.
     pub fn put(
         &mut self,
@@ -248,7 +199,7 @@ impl Shard {
             self.finish_flushes(key.slot());
         }
 
-        let older = self.take(key);
+        let older = self.take_for(key, item.tree().map_or(0, |tree| tree.memory_bytes()));
         let grown_bytes = item.allocated_beside(older.as_ref());
         self.grown_bytes += grown_bytes;
         match older {
@@ -256,7 +207,7 @@ impl Shard {
             None => self.dropped.cancel(key),
         }
 
-        if item.cost() <= self.item_bytes_max() {
+        if item.cost() <= self.item_bytes_max() || !self.budget.policy.evicts(item.has_ttl()) {
             self.insert(key, item, now);
             self.budget.reads.advance(
                 grown_bytes,
@@ -337,26 +288,6 @@ impl Shard {
         Some(visited)
     }
 
-    /// Returns how many bytes can be put without evicting; see [`cost_of`](super::cost_of).
-    pub fn free_bytes(&self) -> usize {
-        self.budget
-            .entry_bytes_max()
-            .saturating_sub(self.total(Usage::Entries))
-    }
-
-    /// Returns whether non-evictable entries exceed the clients' limit by more than a quarter of
-    /// the headroom.
-    pub fn is_overfull(&self) -> bool {
-        self.total(Usage::Protected) > self.client_bytes_max() + self.headroom_bytes() / 4
-    }
-
-    /// Returns how many more bytes of non-evictable entries a transfer or a file may bring. They may
-    /// use most of the headroom, so that a node that was overfull can get its entries back.
-    pub fn protected_room(&self) -> usize {
-        (self.client_bytes_max() + self.headroom_bytes() / 4 * 3)
-            .saturating_sub(self.total(Usage::Protected))
-    }
-
     /// Runs when the lock is released. Any earlier, a small request on another thread would
     /// defragment for a large one.
     pub(super) fn publish(&mut self) {
@@ -375,6 +306,20 @@ impl Shard {
             self.defrag
                 .record_growth(std::mem::take(&mut self.grown_bytes));
         }
+    }
+
+    /// Leaves large garbage to [`Store::free_garbage`](super::Store::free_garbage), and returns the
+    /// rest.
+    pub(super) fn take_small_garbage(&mut self) -> Vec<Arc<Sequence>> {
+        let mut small = Vec::new();
+        for (tree, bytes) in std::mem::take(&mut self.garbage) {
+            if bytes < garbage::STEP_BYTES {
+                small.push(tree);
+            } else {
+                self.budget.garbage.add(tree, bytes);
+            }
+        }
+        small
     }
 
     pub(super) fn len(&self) -> usize {
@@ -423,12 +368,12 @@ impl Shard {
     }
 
     /// Returns the total of all shards, with the changes since this one was locked.
-    fn total(&self, usage: Usage) -> usize {
+    pub(super) fn total(&self, usage: Usage) -> usize {
         self.budget.total(usage) - self.published[usage as usize] + self.own(usage)
     }
 
     /// Reads the key's item, unless a flush hides it.
-    fn read<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
+    pub(super) fn read<R>(&self, key: &Key, read: impl Fn(&Item) -> R) -> Option<R> {
         let visible = |item: &Item| (!self.flushes.hides(item)).then(|| read(item));
         self.tables
             .iter()
@@ -454,28 +399,13 @@ impl Shard {
         }
     }
 
-    fn item_bytes_max(&self) -> usize {
+    pub(super) fn item_bytes_max(&self) -> usize {
         Table::item_bytes_max(self.budget.bytes_max())
-    }
-
-    /// Returns how much memory clients can fill with non-evictable entries.
-    fn client_bytes_max(&self) -> usize {
-        self.budget
-            .buffers
-            .protected_part_of(self.budget.bytes_max())
-            - self.headroom_bytes()
-    }
-
-    fn headroom_bytes(&self) -> usize {
-        self.budget
-            .buffers
-            .protected_part_of(self.budget.bytes_max())
-            / HEADROOM_SHARE
     }
 
     /// Inserts the item for a key that has no entry, and evicts other entries if necessary.
     fn insert(&mut self, key: &Key, item: Item, now: UptimeMs) {
-        let is_evictable = self.policy.evicts(item.has_ttl());
+        let is_evictable = self.budget.policy.evicts(item.has_ttl());
         let table = if is_evictable { EVICTABLE } else { PROTECTED };
         let cost = item.cost();
         let used_at = item.used_at();
@@ -517,7 +447,7 @@ impl Shard {
 
     /// Drops an item instead of inserting it.
     fn decline(&mut self, key: &Key, item: &Item, reason: DropReason) {
-        self.garbage.extend(item.tree());
+        self.discard(item, 0);
         self.dropped.push(key.clone(), item.version(), reason);
     }
 
@@ -559,15 +489,29 @@ impl Shard {
     }
 
     fn take(&mut self, key: &Key) -> Option<Item> {
+        self.take_for(key, 0)
+    }
+
+    /// Takes an item to replace it with a collection of `new_bytes`, which can share its nodes.
+    fn take_for(&mut self, key: &Key, new_bytes: usize) -> Option<Item> {
         let item = self.tables.iter_mut().find_map(|table| table.take(key))?;
-        self.release(&item);
+        self.slots.remove(&item);
+        self.discard(&item, new_bytes);
         Some(item)
     }
 
     /// Accounts for an item that has left its table.
     fn release(&mut self, item: &Item) {
         self.slots.remove(item);
-        self.garbage.extend(item.tree());
+        self.discard(item, 0);
+    }
+
+    /// Keeps an item's tree until the lock is released.
+    fn discard(&mut self, item: &Item, shared_bytes: usize) {
+        if let Some(tree) = item.tree() {
+            let bytes = tree.memory_bytes().saturating_sub(shared_bytes);
+            self.garbage.push((tree, bytes));
+        }
     }
 
     /// Counts and reports an item that the shard has dropped by itself.
@@ -595,11 +539,4 @@ fn drop_reason(item: &Item, now: UptimeMs) -> DropReason {
     } else {
         DropReason::Evicted(item.used_at().age_ms(now))
     }
-}
-
-fn check_size(bytes: usize, bytes_max: usize) -> Result<(), StoreError> {
-    if bytes > bytes_max {
-        return Err(StoreError::TooLarge { bytes, bytes_max });
-    }
-    Ok(())
 }

@@ -1,9 +1,10 @@
 use std::assert_matches;
 
-use shoal_types::{Database, Expiry, Filter, Listing, Position, Scope, SlotSet, Version};
+use shoal_types::{Database, Demand, Expiry, Filter, Listing, Position, Scope, SlotSet, Version};
 
 use super::*;
 
+mod capacity;
 mod defrag;
 mod eviction;
 mod flush;
@@ -80,11 +81,38 @@ fn put_key(store: &Store, key: &Key, entry: &Entry, now: UptimeMs) {
     store.finish_writes(now, drop);
 }
 
-/// Checks and puts a client's write. Returns whether it adds data.
-fn write(store: &Store, number: usize, entry: &Entry) -> Result<bool, StoreError> {
-    let adds_data = shard(store, &key(number)).check([(&key(number), entry)].into_iter())?;
+/// Why a write is refused.
+#[derive(Debug, PartialEq)]
+enum Refused {
+    TooLarge(StoreError),
+    OutOfMemory,
+}
+
+/// Checks a client's writes as their primary does. Returns whether they need any room.
+fn check(store: &Store, writes: &[(Key, Option<Entry>)]) -> Result<bool, Refused> {
+    let shard = shard(store, &writes[0].0);
+    let growth = shard.growth(writes.iter().map(|(key, entry)| (key, entry.as_ref())));
+    let demand = Demand {
+        bytes: growth.map_err(Refused::TooLarge)?.needed_bytes(),
+        removes: writes.iter().any(|(_, entry)| entry.is_none()),
+    };
+    if shard.room().admits(demand) {
+        Ok(demand.bytes > 0)
+    } else {
+        Err(Refused::OutOfMemory)
+    }
+}
+
+/// Checks and puts a client's write. Returns whether it needs any room.
+fn write(store: &Store, number: usize, entry: &Entry) -> Result<bool, Refused> {
+    let grows = check(store, &[(key(number), Some(entry.clone()))])?;
     put(store, number, entry);
-    Ok(adds_data)
+    Ok(grows)
+}
+
+/// Returns whether other primaries refuse all writes that grow.
+fn is_overfull(store: &Store) -> bool {
+    store.lock(0).room_for_records().bytes == 0
 }
 
 fn delete(store: &Store, number: usize, now: UptimeMs) {
@@ -278,20 +306,21 @@ fn oversized_entry_is_rejected_without_changes() {
     let refused = |bytes| write(&store, 1, &entry(2, bytes));
     assert_eq!(
         refused((16 << 10) + 1),
-        Err(StoreError::TooLarge {
+        Err(Refused::TooLarge(StoreError {
             bytes: 16385,
             bytes_max: 16384
-        })
+        }))
     );
     assert_matches!(
         refused(8 << 10),
-        Err(StoreError::TooLarge {
+        Err(Refused::TooLarge(StoreError {
             bytes_max: 8032,
             ..
-        })
+        }))
     );
+    assert_eq!(refused(7 << 10), Err(Refused::OutOfMemory));
     assert_eq!(peek(&store, 1, NOW), Some(entry(1, 100)));
-    assert!(refused(7 << 10).is_ok());
+    assert!(refused(6 << 10).is_ok());
     assert_eq!(store.len(), 1);
 }
 

@@ -41,6 +41,32 @@ events! {
     XAdd "xadd" XTrim "xtrim" XDel "xdel" XSetId "xsetid"
 }
 
+impl Event {
+    /// Whether the change has removed the key, or one of its elements.
+    pub fn is_removal(self) -> bool {
+        use Event::*;
+        matches!(
+            self,
+            Del | RenameFrom
+                | LPop
+                | RPop
+                | LRem
+                | LTrim
+                | HDel
+                | SRem
+                | SPop
+                | ZRem
+                | ZRemRangeByRank
+                | ZRemRangeByScore
+                | ZRemRangeByLex
+                | ZPopMin
+                | ZPopMax
+                | XTrim
+                | XDel
+        )
+    }
+}
+
 /// The events of one key in one request, which can be a whole pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Events(SmallVec<Event, 8>);
@@ -60,6 +86,11 @@ impl Events {
     /// The size in memory or encoded, apart from a fixed part.
     pub fn bytes(&self) -> usize {
         self.0.len()
+    }
+
+    /// Whether any event [is a removal](Event::is_removal).
+    pub fn has_removal(&self) -> bool {
+        self.iter().any(Event::is_removal)
     }
 
     /// Iterates over the events, oldest first.

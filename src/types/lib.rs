@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod address;
+mod allocation;
 mod condition;
 mod content_type;
 mod delta;
@@ -20,6 +21,7 @@ mod number;
 pub mod packed;
 mod prefetch;
 mod protocols;
+mod room;
 mod scope;
 mod sequence;
 mod slot_set;
@@ -31,6 +33,7 @@ pub mod wire;
 mod zone;
 
 pub use address::host_port;
+pub use allocation::{LARGE_ALLOCATION_BYTES, allocated};
 pub use condition::Condition;
 pub use content_type::{ContentType, ContentTypeError};
 pub use delta::{Delta, Splice};
@@ -42,6 +45,7 @@ pub use listing::{Filter, Listing, Position, shard_of};
 pub use number::integer;
 pub use prefetch::prefetch;
 pub use protocols::{ProtocolError, Protocols};
+pub use room::{Demand, Room};
 pub use scope::{Database, Scope};
 pub use sequence::Sequence;
 pub use slot_set::SlotSet;

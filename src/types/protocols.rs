@@ -26,8 +26,8 @@ impl Protocols {
     /// Leave `oldest` unchanged in that release, so that a rolling upgrade works. See
     /// `docs/release.md`.
     const RELEASED: Protocols = Protocols {
-        oldest: 1,
-        newest: 1,
+        oldest: 2,
+        newest: 2,
     };
 
     /// Returns the versions that this build supports.
@@ -85,7 +85,7 @@ pub enum ProtocolError {
     /// The releases of the two nodes are too far apart.
     #[error(
         "no common protocol version: this node supports {ours}, the peer supports {theirs}; upgrade the cluster \
-         one release at a time"
+         one release at a time, or restart all nodes together if the changelog says so"
     )]
     Disjoint {
         /// The versions of this node.

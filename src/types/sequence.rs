@@ -14,12 +14,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
-use crate::packed;
+use crate::{allocated, packed};
 
 const CHILDREN_MAX: usize = 16;
-/// An upper bound on the memory of a node besides its elements: its place in a half-empty parent,
-/// its reference count, and the alignment of a small leaf.
-const NODE_BYTES: usize = 2 * size_of::<Sequence>() + 64;
+/// The reference counts of an `Arc`.
+const COUNTS_BYTES: usize = 2 * size_of::<usize>();
+/// The allocation of a root that is shared in an `Arc`.
+const ROOT_BYTES: usize = allocated(COUNTS_BYTES + size_of::<Sequence>());
 
 /// A list of byte strings with access, search, insertion and removal in O(log n), and cloning in
 /// O(1).
@@ -28,7 +29,8 @@ pub struct Sequence {
     node: Node,
     len: usize,
     packed_bytes: usize,
-    nodes: usize,
+    /// What this node and all below it have allocated.
+    heap_bytes: usize,
 }
 
 #[derive(Clone, Debug)]
@@ -69,17 +71,42 @@ impl Sequence {
         self.packed_bytes
     }
 
-    /// An upper bound on the heap memory, in bytes, with an allocator that rounds sizes up by at
-    /// most a quarter.
+    /// The memory that the nodes have allocated, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        memory_bytes(self.packed_bytes, self.nodes)
+        ROOT_BYTES + self.heap_bytes
     }
 
     /// Returns the [`Sequence::memory_bytes`] of a packed list without building its sequence.
     pub fn memory_bytes_of(packed: &[u8]) -> usize {
-        let parents = |nodes: &usize| (*nodes > 1).then(|| nodes.div_ceil(CHILDREN_MAX));
-        let levels = std::iter::successors(Some(leaf_contents(packed).count().max(1)), parents);
-        memory_bytes(packed.len(), levels.sum())
+        let mut bytes = ROOT_BYTES;
+        let mut nodes = 0;
+        for (leaf, _) in leaf_contents(packed) {
+            bytes += leaf_bytes(leaf.len());
+            nodes += 1;
+        }
+
+        while nodes > 1 {
+            let children = children_per_branch(nodes);
+            let firsts = (0..nodes).step_by(children);
+            let sizes = firsts.map(|first| branch_bytes(children.min(nodes - first)));
+            bytes += sizes.sum::<usize>();
+            nodes = nodes.div_ceil(children);
+        }
+        bytes
+    }
+
+    /// Frees the root, and appends its children to `parts`, so that a large tree can be freed in
+    /// steps. Returns the bytes that this has freed, which is none for a root that is shared.
+    pub fn dismantle(self, parts: &mut Vec<Sequence>) -> usize {
+        match self.node {
+            Node::Leaf(packed) if packed.is_unique() => self.heap_bytes,
+            Node::Leaf(_) => 0,
+            Node::Branch(children) => Arc::into_inner(children).map_or(0, |mut children| {
+                let bytes = branch_bytes(children.len());
+                parts.append(&mut children);
+                bytes
+            }),
+        }
     }
 
     /// Returns all elements as one packed list.
@@ -319,7 +346,7 @@ fn leaf(packed: Bytes, len: usize) -> Sequence {
     Sequence {
         len,
         packed_bytes: packed.len(),
-        nodes: 1,
+        heap_bytes: leaf_bytes(packed.len()),
         node: Node::Leaf(packed),
     }
 }
@@ -340,28 +367,39 @@ fn leaf_contents(mut packed: &[u8]) -> impl Iterator<Item = (&[u8], usize)> {
     })
 }
 
-fn memory_bytes(packed_bytes: usize, nodes: usize) -> usize {
-    packed_bytes + packed_bytes / 4 + nodes * NODE_BYTES
+/// A shared buffer has a header of three words.
+fn leaf_bytes(packed_bytes: usize) -> usize {
+    allocated(packed_bytes) + allocated(3 * size_of::<usize>())
+}
+
+fn branch_bytes(children: usize) -> usize {
+    allocated(children * size_of::<Sequence>())
+        + allocated(COUNTS_BYTES + size_of::<Vec<Sequence>>())
+}
+
+/// Returns how to group at least one node under parents of about equal size.
+fn children_per_branch(nodes: usize) -> usize {
+    nodes.div_ceil(nodes.div_ceil(CHILDREN_MAX))
 }
 
 fn branch(mut children: Vec<Sequence>) -> Sequence {
-    children.shrink_to(2 * children.len());
+    children.shrink_to_fit();
     let sum = |field: fn(&Sequence) -> usize| children.iter().map(field).sum::<usize>();
     Sequence {
         len: sum(Sequence::len),
         packed_bytes: sum(Sequence::packed_bytes),
-        nodes: 1 + sum(|child| child.nodes),
+        heap_bytes: branch_bytes(children.len()) + sum(|child| child.heap_bytes),
         node: Node::Branch(Arc::new(children)),
     }
 }
 
 /// Groups nodes under parents of about equal size.
 fn branches(children: Vec<Sequence>) -> Siblings {
-    match children.len().div_ceil(CHILDREN_MAX) {
+    match children.len() {
         0 => Siblings::new(),
-        1 => SmallVec::from([branch(children)]),
+        1..=CHILDREN_MAX => SmallVec::from([branch(children)]),
         count => children
-            .chunks(children.len().div_ceil(count))
+            .chunks(children_per_branch(count))
             .map(|own| branch(own.into()))
             .collect(),
     }
@@ -460,6 +498,25 @@ mod tests {
                 .filter(|(old, new)| old.as_ptr() != new.as_ptr())
                 .count(),
             1
+        );
+    }
+
+    #[test]
+    fn dismantling_frees_what_is_charged_unless_it_is_shared() {
+        let free = |sequence| {
+            let (mut parts, mut bytes) = (vec![sequence], ROOT_BYTES);
+            while let Some(part) = parts.pop() {
+                bytes += Sequence::dismantle(part, &mut parts);
+            }
+            bytes
+        };
+        let sequence = numbers(100_000);
+        let bytes = sequence.memory_bytes();
+        assert_eq!(bytes, Sequence::memory_bytes_of(&sequence.to_packed()));
+        assert!(bytes < sequence.packed_bytes() / 10 * 11, "{bytes}");
+        assert_eq!(
+            [free(sequence.clone()), free(sequence)],
+            [ROOT_BYTES, bytes]
         );
     }
 

@@ -345,7 +345,7 @@ fn while_writing(cluster: &Cluster, work: impl FnOnce()) -> Vec<Reply> {
     })
 }
 
-/// Restores the large collection, and adds members until it takes `bytes_max`, or is at its limit.
+/// Restores the large collection, and adds members until it takes `bytes_max`, or most of its nodes.
 fn grow(client: &mut Client, kind: Kind, numbers: &mut RangeFrom<usize>, bytes_max: usize) {
     let found = client.retrying(["TYPE {t}large".into(), "PERSIST {t}large".into()]);
     if found[0].text() != kind.name {
@@ -359,7 +359,13 @@ fn grow(client: &mut Client, kind: Kind, numbers: &mut RangeFrom<usize>, bytes_m
             "list" => client.query(&items),
             _ => client.query(&kind.command("large", numbers.take(2000))),
         };
-        if matches!(reply, Reply::Error(error) if error.contains("exceeds maximum allowed size")) {
+        if reply.is_out_of_memory() {
+            let bytes = client.query("MEMORY USAGE {t}large").integer();
+            let limit: i64 = client
+                .info("maxmemory")
+                .parse()
+                .expect("limit should be a number");
+            assert!(bytes > limit / 2, "OOM at {bytes} of {limit} bytes");
             return;
         }
     }

@@ -141,7 +141,10 @@ impl Cluster {
             let write = Write {
                 keys: Keys::one(number as u16),
                 effects: Some(()),
-                adds_data: true,
+                demand: shoal_types::Demand {
+                    bytes: 1,
+                    removes: false,
+                },
                 reply: (),
             };
             shard

@@ -249,7 +249,7 @@ fn collection_larger_than_a_frame_survives_a_join_and_a_kill_while_it_changes() 
 }
 
 #[test]
-fn replica_with_less_memory_keeps_a_collection_over_its_own_limit() {
+fn replica_with_less_memory_keeps_and_extends_a_large_collection() {
     let mut cluster = Cluster::start_with(1, &["--max-memory=64MiB", "--max-value-size=1MiB"]);
     fill(
         &mut Client::connect(cluster[1].address),
@@ -265,8 +265,5 @@ fn replica_with_less_memory_keeps_a_collection_over_its_own_limit() {
         "RPUSH list more",
         "LLEN list",
     ]);
-    assert!(
-        matches!(&replies[1..], [Reply::Error(_), Reply::Integer(29_999)]),
-        "{replies:?}"
-    );
+    assert_eq!(replies[1..], [30_000, 30_000].map(Reply::Integer));
 }

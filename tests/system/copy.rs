@@ -234,16 +234,14 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     redis.client().pipeline(&[
         "XGROUP CREATE a\nstream workers $ MKSTREAM",
         &format!("SET {long} v"),
+        &format!("ZADD zset 1e9 {}", "m".repeat(400 << 10)),
         "SELECT 16",
         "SET high v",
     ]);
 
-    let node = Node::start(
-        "node",
-        &["--max-value-size", "300KiB", "--max-memory", "2400KiB"],
-    );
+    let node = Node::start("node", &["--max-value-size", "300KiB"]);
 
-    let summary = "51 copied, 0 already in the target, 0 expired or deleted, 9 failed";
+    let summary = "55 copied, 0 already in the target, 0 expired or deleted, 5 failed";
     let output = copy(&[&url(redis.address), &url(node.address)], 1, summary);
     for text in [
         r#""a\nstream" in database 0: the stream has consumer groups"#,
@@ -254,7 +252,7 @@ fn keys_that_cannot_be_copied_are_named_and_counted() {
     ] {
         assert!(output.contains(text), "{text} is not in {output}");
     }
-    assert_eq!(Client::connect(node.address).scan("MATCH *").len(), 51);
+    assert_eq!(Client::connect(node.address).scan("MATCH *").len(), 55);
 }
 
 #[test]

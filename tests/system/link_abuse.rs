@@ -19,7 +19,7 @@ fn open_link(node: &Node) -> TcpStream {
     let mut stream = http::connect(node.address).expect("connect should succeed");
     let request = format!(
         "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\n\
-         upgrade: shoal-link\r\nshoal-protocols: 1\r\nshoal-cluster: {}\r\n\r\n",
+         upgrade: shoal-link\r\nshoal-protocols: 2\r\nshoal-cluster: {}\r\n\r\n",
         cluster_name()
     );
     stream
@@ -194,7 +194,7 @@ fn link_rejects_other_clusters_and_invalid_upgrades() {
     ]);
     let message = other_version.expect_error(400, "invalid_request");
     assert!(
-        message.contains("this node supports 1, the peer supports 200-201"),
+        message.contains("this node supports 2, the peer supports 200-201"),
         "{message}"
     );
     assert!(

@@ -11,6 +11,7 @@ mod admission;
 mod api;
 mod availability;
 mod ca_rotation;
+mod capacity;
 mod collections;
 mod command_line;
 mod commands;

@@ -34,15 +34,15 @@ const SMALL: &[&str] = &["--max-memory=8MiB", "--max-value-size=256KiB"];
 const STOP_DELAY: &str = "--stop-delay=2s";
 
 /// A cluster whose nodes have data directories, and keep their addresses.
-struct Saving {
-    cluster: Cluster,
+pub(crate) struct Saving {
+    pub(crate) cluster: Cluster,
     directory: TempDir,
     addresses: Vec<SocketAddr>,
-    flags: Vec<String>,
+    pub(crate) flags: Vec<String>,
 }
 
 impl Saving {
-    fn start(nodes: usize, flags: &[&[&str]]) -> Saving {
+    pub(crate) fn start(nodes: usize, flags: &[&[&str]]) -> Saving {
         let mut saving = Saving {
             cluster: Cluster::default(),
             directory: TempDir::new(),
@@ -70,15 +70,15 @@ impl Saving {
         Node::start_with_command(command, &format!("n{number}"), address, &flags)
     }
 
-    fn file(&self, number: usize) -> PathBuf {
+    pub(crate) fn file(&self, number: usize) -> PathBuf {
         self.directory.path(&format!("n{number}/replicas"))
     }
 
-    fn client(&self, number: usize) -> Client {
+    pub(crate) fn client(&self, number: usize) -> Client {
         Client::connect(self.cluster[number].address)
     }
 
-    fn stop(&mut self, numbers: &[usize]) {
+    pub(crate) fn stop(&mut self, numbers: &[usize]) {
         for number in numbers {
             self.cluster.request_shutdown(*number);
         }
@@ -88,14 +88,14 @@ impl Saving {
         }
     }
 
-    fn begin(&mut self, numbers: &[usize]) {
+    pub(crate) fn begin(&mut self, numbers: &[usize]) {
         for number in numbers {
             let node = self.launch(&[&binary()], *number);
             self.cluster.replace(*number, node);
         }
     }
 
-    fn resume(&mut self, numbers: &[usize]) {
+    pub(crate) fn resume(&mut self, numbers: &[usize]) {
         self.begin(numbers);
         wait_until_replicated(&self.cluster);
     }

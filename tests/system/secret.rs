@@ -445,7 +445,7 @@ fn unauthenticated_link_is_closed_before_any_frame_is_read() {
     let upgrade = |fields: &str| {
         format!(
             "GET /internal/link HTTP/1.1\r\nhost: localhost\r\nconnection: upgrade\r\nupgrade: shoal-link\r\n\
-             shoal-protocols: 1\r\nshoal-cluster: {}\r\n{fields}\r\n",
+             shoal-protocols: 2\r\nshoal-cluster: {}\r\n{fields}\r\n",
             cluster_name()
         )
     };

@@ -27,7 +27,6 @@ fn config_prints_the_limits_that_follow_from_the_settings() {
     let text = config(&[], &["--max-memory=400MiB", "--max-body-memory=60MiB"]);
     let text = Vec::from_iter(text.split_whitespace()).join(" ");
     for limit in [
-        "Collection 50.0MiB (max-memory)",
         "in one slot 32.0MiB (max-value-size)",
         "Command or transaction 60.0MiB (max-body-memory)",
         "Script heap 20.0MiB (max-body-memory)",

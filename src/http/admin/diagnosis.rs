@@ -105,7 +105,7 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         .max_by_key(|slow| slow.elapsed);
 
     let store = node.store();
-    let percent = |bytes| 100 * bytes / store.bytes_max();
+    let percent = |bytes| 100 * bytes / store.limit_bytes();
     let mut tag = None;
     if probes && let Ok(_scanning) = edge.tenants.operators.begin_scan().await {
         tag = block_in_place(|| store.largest_tag(node.clock.uptime_ms()));
@@ -144,6 +144,7 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "problems": edge.problems.lock().recent(node.clock.uptime_ms()),
         "slowest_command": slowest.map(|slow| (slow.command, slow.elapsed.as_micros() as u64)),
         "repair_waiting_slots": node.readings().repair_waiting_slots,
+        "repair_stopped_slots": node.replicas.stopped_slots(),
         "blocking_pops": node.metrics.blocking_pops.get(),
         "eviction_policy": node.eviction_policy().to_string(),
         "has_data_dir": node.restart.will_save(),

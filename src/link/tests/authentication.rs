@@ -284,7 +284,7 @@ fn modified_frame_limit_is_detected() {
 
 /// Fails if the headers, the prologue or the Noise protocol change.
 #[test]
-fn request_of_protocol_1_is_accepted() {
+fn recorded_request_is_accepted_only_with_its_protocol() {
     let recorded = "GET /internal/link HTTP/1.1
 shoal-cluster: test
 shoal-ring: --copies 2
@@ -296,5 +296,8 @@ shoal-to: 127.0.0.1:50
 shoal-nonce: QjoHiIFFB_duEddstx82Q2VL9-23QI-SeCLgIVqHAmA
 shoal-key: 5dfbe0eb
 shoal-noise: Oo7Kx_NKW9YgQuezeBFK9zLcVmBytYSgkov-5w7a_H3xi90lPcSAr2daEE3dOQ9y";
-    assert_eq!(reply(&pair()[1], recorded).err(), None);
+    let [_, mut config] = pair();
+    assert!(reply(&config, recorded).is_err());
+    config.protocols = "1".parse().unwrap();
+    assert_eq!(reply(&config, recorded).err(), None);
 }

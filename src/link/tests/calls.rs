@@ -164,7 +164,7 @@ async fn frame_over_the_peer_limit_is_not_sent() {
         while let Ok((mut stream, _)) = listener.accept().await {
             read_upgrade_request(&mut stream).await;
             let response = format!(
-                "HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 1\r\n{FRAME_HEADER}: {FRAME_BYTES_MIN}\r\n\r\n"
+                "HTTP/1.1 101 Switching Protocols\r\nshoal-protocols: 2\r\n{FRAME_HEADER}: {FRAME_BYTES_MIN}\r\n\r\n"
             );
             stream.write_all(response.as_bytes()).await.unwrap();
             tokio::spawn(async move {

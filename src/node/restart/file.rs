@@ -1,6 +1,6 @@
 //! The file that a node saves: a preamble, a summary, and the packets of its replicas.
 //!
-//! The preamble has a magic number, the protocol version, the ID of the cluster secret, and a salt.
+//! The preamble has a magic number, the format version, the ID of the cluster secret, and a salt.
 //! Each packet follows as two sealed frames, its length and its bytes. Invariant: nothing is
 //! decoded, and no memory is allocated for a length, before it has been authenticated.
 
@@ -12,11 +12,14 @@ use crate::link::Packet;
 use crate::replication::restart::Header;
 use crate::runtime::Disk;
 use crate::security::{FileCipher, KeyId, Keyring};
-use crate::types::{Moment, Protocols, UnixMs, UptimeMs};
+use crate::types::{Moment, UnixMs, UptimeMs};
 
 pub(super) const NAME: &str = "replicas";
 
 const MAGIC: &[u8] = b"shoal\0";
+/// The version of the format, which includes the encoding of all that a packet contains. Every later
+/// release must read each released one; see `tests/formats`.
+const FORMAT: u8 = 1;
 /// Stands for the ID of the secret in a cluster that has none.
 const NO_SECRET: KeyId = KeyId([0; 4]);
 const PREAMBLE_BYTES: usize = MAGIC.len() + 1 + size_of::<KeyId>() + size_of::<Salt>();
@@ -46,8 +49,8 @@ pub(super) enum ReadError {
     Disk(#[from] io::Error),
     #[error("the file is truncated or damaged")]
     Damaged,
-    #[error("the file has protocol version {0}, but this release supports {supported}", supported = Protocols::supported())]
-    Protocol(u8),
+    #[error("the file has format {0}, but this release reads only format {FORMAT}")]
+    Format(u8),
     #[error("the file was saved with another cluster secret")]
     Secret,
     #[error("the file belongs to the cluster {0:?} (--cluster)")]
@@ -79,7 +82,7 @@ impl<'a> Writer<'a> {
     ) -> io::Result<Writer<'a>> {
         let keys = keyring.map(Keyring::first);
         let secret = keys.map_or(NO_SECRET, |keys| keys.id);
-        let preamble = [MAGIC, &[Protocols::supported().newest], &secret.0, &salt].concat();
+        let preamble = [MAGIC, &[FORMAT], &secret.0, &salt].concat();
         let mut writer = Writer {
             disk,
             cipher: FileCipher::new(keys, &preamble),
@@ -164,12 +167,11 @@ impl<'a> Reader<'a> {
 
 /// A node that has a secret accepts no file without one, because anyone could have written it.
 fn cipher_for(preamble: &[u8], keyring: Option<&Keyring>) -> Result<FileCipher, ReadError> {
-    let Some(&[protocol, a, b, c, d, ..]) = preamble.strip_prefix(MAGIC) else {
+    let Some(&[format, a, b, c, d, ..]) = preamble.strip_prefix(MAGIC) else {
         return Err(ReadError::Damaged);
     };
-    let Protocols { oldest, newest } = Protocols::supported();
-    if !(oldest..=newest).contains(&protocol) {
-        return Err(ReadError::Protocol(protocol));
+    if format != FORMAT {
+        return Err(ReadError::Format(format));
     }
 
     let secret = KeyId([a, b, c, d]);

@@ -162,7 +162,8 @@ impl Restart {
         let now = self.clock.uptime_ms();
         let report = if let Stage::Waiting(waiting) = stage {
             self.roster.lock().inherit(&waiting.restore, now);
-            let restored = loaded.restore(&self.replicas, &waiting.restore);
+            let restored = loaded.outcome(&waiting.restore);
+            loaded.restore(&self.replicas, &waiting.restore);
             let is_late = !waiting.restore.is_ready();
             Some(Report::new(&restored, waiting.slots, is_late, error, now))
         } else {

@@ -65,7 +65,7 @@ fn any_damage_ends_the_file_early_and_changes_nothing_before() {
 }
 
 #[test]
-fn file_needs_its_cluster_its_secret_and_a_supported_protocol() {
+fn file_needs_its_cluster_its_secret_and_a_supported_format() {
     let error = |file: &[u8], keyring, cluster| read(file, keyring, cluster).unwrap_err();
     let [own, rotating, other] = [&[1][..], &[2, 1], &[2]].map(keyring);
     let mut file = write(Some(&own));
@@ -77,5 +77,5 @@ fn file_needs_its_cluster_its_secret_and_a_supported_protocol() {
     assert_matches!(error(&file, Some(&own), "other"), ReadError::Cluster(_));
 
     file[b"shoal\0".len()] = 99;
-    assert_matches!(error(&file, Some(&own), CLUSTER), ReadError::Protocol(99));
+    assert_matches!(error(&file, Some(&own), CLUSTER), ReadError::Format(99));
 }

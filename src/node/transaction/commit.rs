@@ -14,7 +14,7 @@ use tracing::debug;
 
 use super::locks::Locks;
 use super::message::{CommitRequest, Part};
-use crate::commands::Access;
+use crate::commands::{Access, Edit};
 use crate::node::coordinator::Coordinator;
 use crate::node::deadline::Deadline;
 use crate::node::error::{Failure, NodeError, unexpected};
@@ -45,6 +45,8 @@ struct Committer {
     commit: Commit,
     locks: Locks,
     accesses: Vec<Access>,
+    /// See [`CommitRequest::removes`].
+    removes: bool,
     /// The step that is being sent.
     step: Step,
     /// The last slot that an attempt has sent it to.
@@ -203,7 +205,9 @@ async fn recover(coordinator: &Coordinator, id: CommitId, slots: Vec<Slot>) -> C
 
 impl Committer {
     fn new(id: CommitId, commit: Commit, locks: Locks, accesses: Vec<Access>) -> Committer {
+        let mut edits = accesses.iter().filter_map(|access| access.edit.as_ref());
         Committer {
+            removes: edits.any(Edit::has_removal),
             id,
             step: commit.step(),
             last_sent: None,
@@ -305,6 +309,7 @@ impl Routed for Committer {
                 watermark,
                 time_us: executor.scripts.clock().now_us(),
                 is_large: self.locks.is_large,
+                removes: self.removes,
                 parts,
             }),
         });

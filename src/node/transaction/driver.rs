@@ -91,7 +91,27 @@ impl Driver {
             Err(Stop::Failed(error)) => Err(error),
             Err(Stop::Alone | Stop::Restart) => return Ending::Alone,
         };
-        Ending::Finished(self.finish(members, &result))
+
+        let stale = self.transaction.workspace.take_stale_keys();
+        let finished = self.finish(members, &result);
+        if result.is_err() && !stale.is_empty() {
+            Box::pin(Driver::delete(&members[0], stale)).await;
+        }
+        Ending::Finished(finished)
+    }
+
+    /// Deletes the keys that an undone `exec` was to replace, as an oversized `SET` alone does.
+    async fn delete(exec: &Exec, keys: Vec<Key>) {
+        let mut deletes = [Exec::new(
+            exec.coordinator.clone(),
+            exec.share.clone(),
+            true,
+        )];
+        for key in keys {
+            deletes[0].push_call(Call::new("del", key, []));
+        }
+        // The client gets an error either way.
+        let _ = Driver::new(&deletes, false).complete(&mut deletes).await;
     }
 
     /// Repeats the attempt for as long as it must restart.
@@ -165,9 +185,17 @@ impl Driver {
             return Err(NodeError::PreconditionFailed(reason).into());
         }
 
-        for Exec { items, calls, .. } in members {
-            for item in items {
-                self.execute(item, calls).await?;
+        for exec in members {
+            let is_plain = exec.command_count() == 1;
+            for item in &mut exec.items {
+                let before = self.replies.len();
+                let may_abort = !is_plain && !matches!(item, Item::Ready(_));
+                self.execute(item, &exec.calls).await?;
+
+                let mut replies = self.replies[before..].iter();
+                if may_abort && let Some(limit) = replies.find_map(Reply::exceeded_limit) {
+                    return Err(NodeError::TooLarge(limit.into()).into());
+                }
             }
         }
         Ok(())

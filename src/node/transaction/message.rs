@@ -50,6 +50,8 @@ pub struct CommitRequest {
     pub time_us: u64,
     /// See [`LockRequest::is_large`].
     pub is_large: bool,
+    /// Whether the transaction removes a key or an element in any slot.
+    pub removes: bool,
     /// The slots.
     pub parts: Vec<Part>,
 }
@@ -112,6 +114,7 @@ impl CommitRequest {
             watermark,
             time_us,
             is_large,
+            removes,
             parts,
         } = self;
         let replicas = &executor.replicas;
@@ -138,7 +141,7 @@ impl CommitRequest {
                     let mut shard = replicas.lock(slot, sizes(&accesses)[1]);
                     match shard.check_lock_memory() {
                         Err(refusal) if is_large => answer.send(Ok(Err(refusal))),
-                        _ => shard.prepare(request, commit, token, accesses, answer),
+                        _ => shard.prepare(request, commit, token, accesses, removes, answer),
                     }
                 }
                 // A program that holds the slot must still find the locks on the keys that it has

@@ -70,7 +70,7 @@ impl LockedShard<'_> {
                 view.load().owners(slot).contains(&config.me),
             ) {
                 (true, _) => {}
-                (false, true) if !self.shards.memory.is_exhausted() => {
+                (false, true) if !self.shards.memory.is_tight() => {
                     self.state.released.insert(slot);
                 }
                 (false, _) => self.shards.pacer.push(Step::Free(slot)),
@@ -162,7 +162,8 @@ impl LockedShard<'_> {
 
     pub(super) fn receive(&mut self, from: Instance, mut message: logs::Message<Cache>) {
         if let Body::Chunk(chunk, _) = &mut message.body {
-            if !self.shards.memory.admits(chunk, &self.store, self.now) {
+            let (memory, prefixes) = (&self.shards.memory, &self.state.prefixes);
+            if !memory.admits(message.slot, chunk, &self.store, prefixes, self.now) {
                 return;
             }
             transfer::assemble(
@@ -246,13 +247,14 @@ impl LockedShard<'_> {
                 outputs,
                 dropped,
                 watches,
+                prefixes,
                 ..
             } = &mut *self.state;
             self.store.take_dropped(dropped);
             if dropped.is_empty() {
-                return self
-                    .store
-                    .set_reserved(logs.reserved_bytes() + watches.memory_bytes());
+                let arriving_bytes = prefixes.reserved_bytes(self.shards.context.store.policy());
+                let bytes = logs.reserved_bytes() + watches.memory_bytes() + arriving_bytes;
+                return self.store.set_reserved(bytes);
             }
 
             for Dropped {
@@ -346,6 +348,14 @@ impl LockedShard<'_> {
                     .retain(|key| key.slot() != slot || is_ahead(key));
                 self.store.set_partial(self.state.prefixes.memory_bytes());
 
+                // The chunk ends before a collection that is incomplete. This node may not have room
+                // for its stale copy as well.
+                for key in self.state.prefixes.keys() {
+                    if key.slot() == slot && chunk.next == Some(key.position().into()) {
+                        self.store.remove(key, self.now);
+                    }
+                }
+
                 transfer::install(&mut self.store, slot, &chunk, self.now);
                 let too_large = |Piece { key, entry, .. }| Dropped {
                     key,
@@ -355,7 +365,7 @@ impl LockedShard<'_> {
                 self.state
                     .dropped
                     .extend(chunk.entries.pieces.into_iter().map(too_large));
-                self.shards.memory.check_full(&self.store);
+                self.shards.memory.check_room(&self.store);
             }
             Output::Release(slot) => self.state.released.insert(slot),
             Output::Signal(slot, id, signal) if id.coordinator == context.config.me => {
@@ -429,7 +439,7 @@ impl LockedShard<'_> {
                     }
                     self.apply_effect(effect);
                 }
-                self.shards.memory.check_full(&self.store);
+                self.shards.memory.check_room(&self.store);
             }
             Change::Effects(Effects::Flush(scopes, version)) => {
                 self.observe(version.time());

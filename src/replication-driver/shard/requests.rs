@@ -7,7 +7,8 @@ use shoal_link::{BATCH_BYTES_MAX, Lane};
 use shoal_replication::logs::{self, Permit, Request, RequestId};
 use shoal_replication::{Instance, Keys};
 use shoal_runtime::SMALL_VALUE_BYTES;
-use shoal_types::{Entry, Key, Kind, Scope, Slot, UptimeMs, Version, splitmix};
+use shoal_store::Growth;
+use shoal_types::{Demand, Entry, Key, Kind, Scope, Slot, UptimeMs, Version, splitmix};
 use smallvec::SmallVec;
 
 use super::{Evaluated, LockedShard, MESSAGES_PER_LOCK, State};
@@ -153,8 +154,9 @@ impl LockedShard<'_> {
             // The base can be evicted or expire while a program runs without the lock.
             delta.take_if(|delta| delta.base.is_some() && delta.base != self.version(key));
         }
-        let adds_data = match self.check(permit.request().slot, &writes) {
-            Ok(adds_data) => adds_data,
+        let removes = writes.iter().any(|write| write.events.has_removal());
+        let demand = match self.check(permit.request().slot, &writes, removes) {
+            Ok((_, demand)) => demand,
             Err(refusal) => return self.commit(permit, refusal.into(), answer),
         };
 
@@ -188,7 +190,7 @@ impl LockedShard<'_> {
             logs::Write {
                 keys,
                 effects,
-                adds_data,
+                demand,
                 reply: Recorded(result),
             },
             answer,
@@ -206,7 +208,7 @@ impl LockedShard<'_> {
                     logs::Write {
                         keys: Keys::Scopes(scopes),
                         effects,
-                        adds_data: false,
+                        demand: Demand::default(),
                         reply,
                     },
                     answer,
@@ -340,13 +342,24 @@ impl LockedShard<'_> {
         Some(entry)
     }
 
-    /// Checks that the entries fit in the store and in the frames to each member. Returns whether
-    /// they add data.
-    pub(super) fn check(&mut self, slot: Slot, writes: &[KeyUpdate]) -> Result<bool, Refusal> {
+    /// Checks that the entries fit in this node's store and in the frames to each member. Returns
+    /// what they add, and what that asks of the other members. See [`Demand::removes`].
+    pub(super) fn check(
+        &mut self,
+        slot: Slot,
+        writes: &[KeyUpdate],
+        removes: bool,
+    ) -> Result<(Growth, Demand), Refusal> {
         let entries = writes
             .iter()
-            .filter_map(|write| Some((&write.key, write.entry.as_ref()?)));
-        let adds_data = self.store.check(entries)?;
+            .map(|write| (&write.key, write.entry.as_ref()));
+        let growth = self.store.growth(entries)?;
+        let bytes = growth.needed_bytes();
+        let demand = Demand { bytes, removes };
+        if !self.store.room().admits(demand) {
+            return Err(Refusal::OutOfMemory);
+        }
+
         let sent_bytes = |write: &KeyUpdate| match (&write.entry, &write.delta) {
             (Some(entry), Some(delta)) if entry.kind != Kind::String => delta.value_bytes(),
             (entry, _) => entry.as_ref().map_or(0, |entry| entry.value.len()),
@@ -357,7 +370,7 @@ impl LockedShard<'_> {
                 "write of {bytes} bytes exceeds the --max-value-size of a replica"
             )));
         }
-        Ok(adds_data)
+        Ok((growth, demand))
     }
 
     /// Returns whether a record with `bytes` bytes of values fits in the frames to each member, and

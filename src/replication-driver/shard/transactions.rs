@@ -4,7 +4,7 @@ use shoal_commands::{Access, KeyUpdate, Snapshot};
 use shoal_replication::Keys;
 use shoal_replication::logs::{self, Request};
 use shoal_replication::transaction::{
-    CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict,
+    CommitId, Evidence, Grant, Intent, Mode, Proposed, Step, Token, TransactionId, Verdict,
 };
 use shoal_store::cost_of;
 use shoal_types::{Key, Slot, Version};
@@ -120,13 +120,14 @@ impl LockedShard<'_> {
     }
 
     /// See [`Logs::prepare`](super::Logs::prepare). After a refusal, the transaction must
-    /// abort.
+    /// abort. `removes` says whether it removes a key or an element in any slot.
     pub fn prepare(
         &mut self,
         request: Request,
         commit: CommitId,
         token: Option<Token>,
         accesses: Vec<Access>,
+        removes: bool,
         answer: Answer,
     ) {
         if accesses
@@ -148,8 +149,8 @@ impl LockedShard<'_> {
             let token = |shard: &mut Self| version.and(shard.token(key));
             self.version(key).or_else(|| token(self)) == *version
         });
-        let intent = match self.intent(request.slot, commit, accesses, version) {
-            Ok(Some(intent)) => intent,
+        let proposed = match self.propose(request.slot, commit, accesses, removes, version) {
+            Ok(Some(proposed)) => proposed,
             failed => return answer.send(Ok(failed.map(|_| Outcome::Verdict(Verdict::Aborted)))),
         };
 
@@ -162,7 +163,7 @@ impl LockedShard<'_> {
             self.now,
             &self.shards.context.routes.read(),
             permit,
-            intent,
+            proposed,
             evidence,
             outputs,
         );
@@ -188,13 +189,14 @@ impl LockedShard<'_> {
     }
 
     /// Returns `None` if the base of a delta is gone.
-    fn intent(
+    fn propose(
         &mut self,
         slot: Slot,
         commit: CommitId,
         accesses: Vec<Access>,
+        removes: bool,
         version: Version,
-    ) -> Result<Option<Intent<Cache>>, Refusal> {
+    ) -> Result<Option<Proposed<Cache>>, Refusal> {
         let mut locks = SmallVec::with_capacity(accesses.len());
         let mut hashes = SmallVec::new();
         let mut writes = SmallVec::<KeyUpdate, 1>::new();
@@ -247,28 +249,26 @@ impl LockedShard<'_> {
             writes.push(write);
         }
 
-        let adds_data = self.check(slot, &writes)?;
-        let effects: SmallVec<_, _> = writes.into_iter().map(Effect::from).collect();
-        let cost = |Effect {
-                        key, entry, delta, ..
-                    }: &Effect| {
-            Some(
-                cost_of(key, entry.as_ref()?)
-                    + delta.as_ref().map_or(0, |delta| delta.value_bytes()),
-            )
+        let (growth, demand) = self.check(slot, &writes, removes)?;
+        // Until it ends, the intent holds what it has sent beside the old entries.
+        let held_bytes = |write: &KeyUpdate| match (&write.entry, &write.delta) {
+            (Some(entry), Some(delta)) => {
+                cost_of(&write.key, &entry.without_value()) + delta.value_bytes()
+            }
+            (Some(entry), None) => cost_of(&write.key, entry),
+            (None, _) => 0,
         };
+        let held_bytes: usize = writes.iter().map(held_bytes).sum();
 
-        Ok(Some(Intent {
+        let effects: SmallVec<_, _> = writes.into_iter().map(Effect::from).collect();
+        let intent = Intent {
             commit,
             locks,
             written: Keys::Hashes(hashes),
-            added_bytes: if adds_data {
-                effects.iter().filter_map(cost).sum()
-            } else {
-                0
-            },
+            added_bytes: held_bytes.max(growth.protected_bytes()),
             effects: (!effects.is_empty()).then_some(Effects::Writes(effects)),
-        }))
+        };
+        Ok(Some(Proposed { intent, demand }))
     }
 
     fn await_verdict(

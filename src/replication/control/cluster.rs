@@ -558,7 +558,7 @@ impl Cluster {
     pub(super) fn set_state(&mut self, new: NodeState) {
         let old = std::mem::replace(&mut self.state, new);
         self.announce(self.me(), old, new);
-        if new.is_full != old.is_full {
+        if new.room.is_far_below(old.room) || old.room.is_far_below(new.room) {
             self.send_leases();
         }
     }
@@ -592,8 +592,8 @@ impl Cluster {
 
     /// Tells the request path what has changed at a node.
     fn announce(&mut self, node: Instance, old: NodeState, new: NodeState) {
-        if new.is_full != old.is_full {
-            self.publish(Update::Full(node, new.is_full));
+        if new.room != old.room && node != self.me() {
+            self.publish(Update::Room(node, new.room));
         }
         if new.watermark > old.watermark {
             self.outputs

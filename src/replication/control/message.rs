@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use shoal_types::{Slot, UptimeMs};
+use shoal_types::{Room, Slot, UptimeMs};
 
 use crate::local::{Command, Event, Notice, Summary};
 use crate::timing::Multiplier;
@@ -25,6 +25,10 @@ pub enum Input {
     View(Arc<View>),
     /// The state of this node's memory has changed.
     Memory(Memory),
+    /// This slot has a large key that does not fit, so it must not hold up the transfers of others.
+    LargeKey(Slot),
+    /// What this node has left for the writes of other primaries.
+    Room(Room),
     /// This node's coordinator will not retry the requests below this number. Writes carry the
     /// watermark too, so this only frees the last results of an idle coordinator. Once in a
     /// heartbeat is enough.
@@ -61,27 +65,17 @@ pub enum Output {
     Publish(Update),
 }
 
-/// What it takes for a node to store more.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// What it takes for a node to store another slot, from the least to the most.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Memory {
     /// Nothing: it has free memory.
     Free,
     /// It has to evict.
     Evicting,
-    /// It can take records, but cannot evict enough for another slot.
-    Exhausted,
-    /// It takes no writes that add data, but still has room for a slot.
+    /// It has to take the memory that is left for writes.
     Tight,
-    /// It takes neither.
-    Full,
-}
-
-impl Memory {
-    /// Whether primaries must refuse the writes that add data at such a node.
-    #[must_use]
-    pub fn refuses_writes(self) -> bool {
-        matches!(self, Memory::Tight | Memory::Full)
-    }
+    /// Not even that is enough.
+    Exhausted,
 }
 
 /// A message between the `Control`s of two nodes.
@@ -176,7 +170,7 @@ pub(super) struct NodeState {
     pub(super) table_hash: u64,
     pub(super) ring: u64,
     pub(super) watermark: u64,
-    pub(super) is_full: bool,
+    pub(super) room: Room,
     /// It cannot vote yet.
     pub(super) is_starting: bool,
 }

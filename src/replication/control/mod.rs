@@ -16,7 +16,6 @@ mod table;
 mod transfers;
 mod triggers;
 
-use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
@@ -135,10 +134,23 @@ impl Control {
 
     /// Returns those of the missing slots that this node does not copy for lack of memory (rule 9).
     pub fn waiting_slots(&self) -> impl Iterator<Item = Slot> {
-        let lacks_room = |row| !self.transfers.has_room(&self.cluster, row);
-        self.missing_slots().filter(move |slot| {
-            !self.has_replica(*slot) && self.acceptor.table().row(*slot).is_some_and(lacks_room)
-        })
+        self.missing_rows()
+            .filter(|(slot, row)| !self.transfers.has_room(&self.cluster, *slot, row))
+            .map(|(slot, _)| slot)
+    }
+
+    /// Returns those of the missing slots that this node never copies while it has this `memory`.
+    pub fn stopped_slots(&self, memory: Memory) -> impl Iterator<Item = Slot> {
+        self.missing_rows()
+            .filter(move |(slot, row)| !self.transfers.fits(&self.cluster, memory, *slot, row))
+            .map(|(slot, _)| slot)
+    }
+
+    /// Returns the missing slots that need a transfer, with their rows.
+    fn missing_rows(&self) -> impl Iterator<Item = (Slot, &Row)> {
+        self.missing_slots()
+            .filter(|slot| !self.has_replica(*slot))
+            .filter_map(|slot| Some((slot, self.acceptor.table().row(slot)?)))
     }
 
     /// Returns whether a leaving node can exit: it has no replica, and no row that another node
@@ -169,11 +181,14 @@ impl Control {
             Input::View(view) => self.set_view(&view),
             Input::Memory(memory) => {
                 self.transfers.memory = memory;
+                self.cluster.tick_soon();
+            }
+            Input::LargeKey(slot) => self.transfers.postpone(slot),
+            Input::Room(room) => {
                 self.cluster.set_state(NodeState {
-                    is_full: memory.refuses_writes(),
+                    room,
                     ..self.cluster.state
                 });
-                self.cluster.tick_soon();
             }
             Input::Watermark(watermark) => {
                 self.cluster.set_state(NodeState {
@@ -260,12 +275,7 @@ impl Control {
     }
 
     fn set_view(&mut self, view: &Arc<View>) {
-        let now = self.cluster.now;
-        match view.ring_size().cmp(&self.cluster.view.ring_size()) {
-            Ordering::Less => self.transfers.repair_at = now + self.cluster.config.repair_delay_ms,
-            Ordering::Greater => self.transfers.repair_at = now,
-            Ordering::Equal => {}
-        }
+        self.transfers.follow_view(&self.cluster, view);
         for slot in view.slots_of(self.cluster.me()) {
             self.schedule(slot);
         }

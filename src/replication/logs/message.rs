@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use shoal_types::{Slot, wire};
+use shoal_types::{Demand, Slot, wire};
 
 use crate::lineage::Lineage;
 use crate::local::{Command, Event, Notice, Plan};
@@ -153,7 +153,7 @@ pub enum Refusal {
     /// Retry after the next acknowledgment.
     #[error("the replication backlog is full")]
     Backlog,
-    /// A write that adds no data would be accepted.
+    /// A write that does not grow would be accepted.
     #[error("a replica is out of memory (--max-memory)")]
     Full,
     /// A delayed attempt, for which nobody waits.
@@ -190,8 +190,8 @@ pub struct Write<P: Payload> {
     pub keys: Keys,
     /// What it changes, if anything.
     pub effects: Option<P::Effects>,
-    /// Whether the effects need memory.
-    pub adds_data: bool,
+    /// The memory that the effects need.
+    pub demand: Demand,
     /// The result for the client.
     pub reply: P::Reply,
 }

@@ -173,10 +173,7 @@ impl<P: Payload> Logs<P> {
             watermark,
             ..
         } = request;
-        if write.adds_data
-            && routes.has_full_member(slot)
-            && self.shared.results.get(slot, id).is_none()
-        {
+        if !routes.admits(slot, write.demand) && self.shared.results.get(slot, id).is_none() {
             return Err(Refusal::Full);
         }
 

@@ -10,7 +10,7 @@ use shoal_types::{Slot, UptimeMs};
 use super::replica::Replica;
 use super::{Change, Completion, Logs, Output, Payload, Permit, Refusal, Request};
 use crate::transaction::{
-    CommitId, Evidence, Grant, Intent, Mode, Step, Token, TransactionId, Verdict,
+    CommitId, Evidence, Grant, Mode, Proposed, Step, Token, TransactionId, Verdict,
 };
 use crate::{Condition, Keys, Routes};
 
@@ -94,12 +94,12 @@ impl<P: Payload> Logs<P> {
         now: UptimeMs,
         routes: &Routes,
         Permit(request): Permit,
-        intent: Intent<P>,
+        Proposed { intent, demand }: Proposed<P>,
         evidence: Evidence,
         outputs: &mut Vec<Output<P>>,
     ) -> Result<(), Refusal> {
         self.check_request(now, routes, &request)?;
-        if intent.added_bytes > 0 && routes.has_full_member(request.slot) {
+        if !routes.admits(request.slot, demand) {
             return Err(Refusal::Full);
         }
 

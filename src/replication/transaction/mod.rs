@@ -3,7 +3,7 @@
 mod coordinator;
 
 use serde::{Deserialize, Serialize};
-use shoal_types::Slot;
+use shoal_types::{Demand, Slot};
 use smallvec::SmallVec;
 
 pub use self::coordinator::{Commit, Locking, Step};
@@ -111,8 +111,17 @@ pub struct Intent<P: Payload> {
     pub written: Keys,
     /// What it changes, if anything.
     pub effects: Option<P::Effects>,
-    /// The memory that it adds to the store.
+    /// The memory that each replica sets aside for it.
     pub added_bytes: usize,
+}
+
+/// An intent that its primary has yet to admit.
+#[derive(Clone, Debug)]
+pub struct Proposed<P: Payload> {
+    /// What is replicated.
+    pub intent: Intent<P>,
+    /// The memory that its effects need.
+    pub demand: Demand,
 }
 
 /// Why the values that a transaction has read may still be current.

@@ -163,7 +163,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         &shared.edge.node.metrics,
         ProcessUsage::read(),
     );
-    let (used, bytes_max) = (node.store().bytes(), node.store().bytes_max());
+    let (used, bytes_max) = (node.store().bytes(), node.store().limit_bytes());
     let peak = shared
         .stats
         .peak_bytes

@@ -182,7 +182,11 @@ fn plan_all(
         if spec.data.is_some() && !spec.asks_all_owners(&command) {
             match parse_queued(session, spec, &command) {
                 Ok(call) => exec.push_call(call),
-                Err(error) => exec.push_reply(Reply::Error(error))?,
+                // No job is lost to a delete that fails, and the others must still invalidate.
+                Err(error) if matches!(spec.name, "del" | "unlink") => {
+                    exec.push_reply(Reply::Error(error))?;
+                }
+                Err(error) => push_error(&mut exec, error)?,
             }
         } else if matches!(
             spec.name,
@@ -250,7 +254,16 @@ fn push(exec: &mut Exec, plan: Planned) -> Result<(), NodeError> {
         Ok(_) => exec.push_reply(Reply::Error(Error::new(
             "command not allowed in a transaction",
         ))),
-        Err(error) => exec.push_reply(Reply::Error(error)),
+        Err(error) => push_error(exec, error),
+    }
+}
+
+/// Adds a command that has failed before it could run. A limit fails the whole transaction.
+fn push_error(exec: &mut Exec, error: Error) -> Result<(), NodeError> {
+    let reply = Reply::Error(error);
+    match reply.exceeded_limit() {
+        Some(limit) => Err(NodeError::TooLarge(limit.into())),
+        None => exec.push_reply(reply),
     }
 }
 

@@ -85,7 +85,7 @@ fn moved_entries_keep_their_contents_and_last_use() {
         );
         assert_eq!(
             first_chunk(number).as_ptr() != old.as_ptr(),
-            old.len() < cost::LARGE,
+            old.len() < shoal_types::LARGE_ALLOCATION_BYTES,
             "{number}"
         );
     }

@@ -156,12 +156,9 @@ fn memory_for_protected_entries_is_shared_by_all_shards() {
     for number in 0..3000 {
         put_key(&store, &tagged(number), &entry(1, 900), NOW);
     }
-    assert!(!store.is_overfull() && write(&store, 0, &entry(1, 900)).is_ok());
+    assert!(!is_overfull(&store) && write(&store, 0, &entry(1, 900)).is_ok());
     shard(&store, &tagged(0)).set_reserved(1 << 20);
-    assert_eq!(
-        write(&store, 1, &entry(1, 900)),
-        Err(StoreError::OutOfMemory)
-    );
+    assert_eq!(write(&store, 1, &entry(1, 900)), Err(Refused::OutOfMemory));
 }
 
 #[test]
@@ -354,36 +351,32 @@ fn volatile_lru_evicts_only_entries_with_a_ttl() {
 fn full_volatile_store_rejects_growth_and_never_evicts_protected_entries() {
     let store = volatile();
     let stored = fill_as_client(&store);
-    assert_eq!(
-        write(&store, 0, &entry(2, 5000)),
-        Err(StoreError::OutOfMemory)
-    );
+    assert_eq!(write(&store, 0, &entry(2, 5000)), Err(Refused::OutOfMemory));
     assert_eq!(peek(&store, 0, NOW), Some(entry(1, 100)));
     assert_eq!(write(&store, 0, &entry(2, 100)), Ok(false));
     assert_eq!(write(&store, 1, &until(NOW + 9, entry(2, 100))), Ok(false));
     assert_eq!(write(&store, 1, &entry(3, 100)), Ok(true));
-    assert!(!store.is_overfull());
+    assert!(!is_overfull(&store));
     let total = stored + stored / 32;
     for number in stored..total {
         put(&store, number, &entry(1, 100));
     }
-    assert!(store.is_overfull() && holds(&store, 0..total) && store.bytes() <= store.bytes_max());
+    assert!(is_overfull(&store) && holds(&store, 0..total) && store.bytes() <= store.bytes_max());
     for number in 0..1000 {
         delete(&store, number, NOW);
     }
-    assert!(!store.is_overfull() && write(&store, 100_000, &entry(1, 100)).is_ok());
+    assert!(!is_overfull(&store) && write(&store, 100_000, &entry(1, 100)).is_ok());
 }
 
 #[test]
 fn writes_of_one_request_must_fit_together() {
     let large = entry(1, 600_000);
     let check = |keys: &[Key]| {
-        volatile()
-            .lock(0)
-            .check(keys.iter().map(|key| (key, &large)))
+        let writes = keys.iter().map(|key| (key.clone(), Some(large.clone())));
+        check(&volatile(), &Vec::from_iter(writes))
     };
     assert_eq!(check(&[key(1)]), Ok(true));
-    assert_eq!(check(&[key(1), key(2)]), Err(StoreError::OutOfMemory));
+    assert_eq!(check(&[key(1), key(2)]), Err(Refused::OutOfMemory));
 }
 
 #[test]
@@ -426,9 +419,6 @@ fn protected_entries_over_a_reduced_budget_survive_overwrites() {
         ..BufferLimits::default()
     });
     assert_eq!(write(&store, 0, &entry(2, 10)), Ok(false));
-    assert_eq!(
-        write(&store, 2, &entry(2, 5000)),
-        Err(StoreError::OutOfMemory)
-    );
+    assert_eq!(write(&store, 2, &entry(2, 5000)), Err(Refused::OutOfMemory));
     assert!(holds(&store, 0..stored));
 }

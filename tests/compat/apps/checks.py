@@ -6,6 +6,7 @@ import http.client
 import json
 import subprocess
 import sys
+import tempfile
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -226,6 +227,80 @@ def celery():
     with subprocess.Popen(command, cwd=Path(__file__).parent, stdout=sys.stderr, env={"PYTHONDONTWRITEBYTECODE": "1"}) as worker:
         yield {"chord of 10 tasks": jobs, f"each of {JOBS} jobs runs once": many}
         worker.kill()
+
+
+def settled(count, wanted):
+    """Returns `count()` once it is `wanted`, or has not changed for 20 s."""
+    last, deadline = None, 0
+    while (now := count()) != wanted and (now != last or time.monotonic() < deadline):
+        last, deadline = now, deadline if now == last else time.monotonic() + 20
+        time.sleep(0.2)
+    return now
+
+
+def bullmq_results():
+    import redis
+    from bullmq import Queue, Worker
+
+    async def answer(*_):
+        return "r" * 50_000
+
+    async def jobs(name):
+        options = {"connection": URL, "prefix": "{bull}"}
+        queue, worker = Queue(name, options), Worker(name, answer, {**options, "concurrency": 4})
+        completed = set()
+        worker.on("completed", lambda job, _: completed.add(job.id))
+        for number in range(1100):
+            await queue.add("job", number, {"removeOnComplete": True})
+        await asyncio.to_thread(settled, completed.__len__, 1100)
+        await worker.close(force=True)
+        left = await queue.getJobCounts("wait", "active", "failed")
+        await queue.close()
+        # Each result is in the stream of events.
+        redis.from_url(URL).flushall()
+        return {"completed": len(completed), **left}
+
+    yield {"1100 jobs return 50 kB each": lambda name: asyncio.run(jobs(name))}
+
+
+def celery_countdown():
+    from tasks import app, count
+
+    def held(name):
+        client = app.backend.client
+        command = [sys.executable, "-m", "celery", "--app=tasks", "worker", "--pool=threads", "--loglevel=warning"]
+        with subprocess.Popen(command, cwd=Path(__file__).parent, stdout=sys.stderr, env={"PYTHONDONTWRITEBYTECODE": "1"}) as worker:
+            for _ in range(1000):
+                count.apply_async((name, "a" * 40_000), countdown=3000)
+            result = {"held": settled(partial(client.hlen, "unacked"), 1000), "worker runs": worker.poll() is None}
+            worker.kill()
+        client.flushall()
+        return result
+
+    yield {"a worker holds 1000 tasks of 40 kB": held}
+
+
+def rsyslog():
+    import redis
+
+    def shipped(name):
+        Path("lines.log").write_text("".join(f"{number:01000}\n" for number in range(50_000)))
+        Path("rsyslog.conf").write_text(f"""
+            module(load="imfile") module(load="omhiredis")
+            template(name="line" type="string" string="%msg%")
+            input(type="imfile" file="{Path("lines.log").resolve()}" tag="app" ruleset="ship")
+            ruleset(name="ship") {{ action(type="omhiredis" mode="queue" key="{name}" template="line") }}
+            global(workDirectory="{tempfile.mkdtemp(dir=Path.cwd())}")
+        """)
+        with subprocess.Popen(["/usr/sbin/rsyslogd", "-n", "-iNONE", "-f", Path("rsyslog.conf").resolve()], stdout=sys.stderr) as process:
+            settled(partial(client.llen, name), 50_000)
+            process.kill()
+        lines = {int(line) for first in range(0, 51_000, 1000) for line in client.lrange(name, first, first + 999)}
+        client.delete(name)
+        return len(lines)
+
+    client = redis.from_url(URL)
+    yield {"50,000 lines of 1 kB wait in one list": shipped}
 
 
 def client_cache():

@@ -41,13 +41,16 @@ QUICK = {
     "sidekiq": ["ruby", HERE / "sidekiq.rb"],
     "rq": [PYTHON, "-B", HERE / "checks.py", "rq"],
     "bullmq": [PYTHON, HERE / "checks.py", "bullmq"],
+    "bullmq-results": [PYTHON, HERE / "checks.py", "bullmq_results"],
+    "celery-countdown": [PYTHON, "-B", HERE / "checks.py", "celery_countdown"],
+    "rsyslog": [PYTHON, HERE / "checks.py", "rsyslog"],
     "client-cache": [PYTHON, HERE / "checks.py", "client_cache"],
     "traefik": [PYTHON, HERE / "checks.py", "traefik", TRAEFIK],
     "traefik-provider": [PYTHON, HERE / "checks.py", "traefik_provider", TRAEFIK],
 }
 ALL = {**QUICK, "rails": ["ruby", HERE / "rails.rb"]}
-# These run with the settings of docs/queues.md. Each round has 2000 jobs, and a killed node is replaced by a new one.
-QUEUES = ["celery", "sidekiq", "rq", "bullmq"]
+# These run with the settings of docs/queues.md, and a killed node is replaced by a new one.
+QUEUES = ["celery", "sidekiq", "rq", "bullmq", "bullmq-results", "celery-countdown", "rsyslog"]
 # Long enough for a killed node to be declared dead.
 DOWN_S = 3
 

@@ -28,7 +28,7 @@ FLOATS = [0, 1, -1, 0.5, -2.25, "1e3", "inf", "nan", "", "a"]
 SCORE_BOUNDS = [0, 0, 1, 2, 50, -1, -1, -3, "(0", "(1", 0.5, "-inf", "+inf", "(inf", "nan"]
 NAME_BOUNDS = ["-", "+", "[b", "-", "+", "(b", "[", "[m2", "(m150", "a"]
 LEX_KEY = "{t}lex"
-# shoal always writes the dense encoding, so only HyperLogLog commands use these.
+# shoal caches no count in the header, so only HyperLogLog commands use these.
 HLL_KEYS = ["{t}h1", "{t}h2", "h3"]
 IDS = [0, 1, 2, "2-1", "2-2", 5, "7-0", 300, "-", "+", "(2", "(0", "(2-1", "$", f"{2**64 - 1}-{2**64 - 1}", "1-x", ""]
 # The command that adds members, for each group of COMMAND DOCS.

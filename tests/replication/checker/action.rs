@@ -151,7 +151,7 @@ impl Action {
         let memory = |node, state: u8| {
             Action::Memory(
                 node,
-                [Memory::Free, Memory::Evicting, Memory::Full][usize::from(state)],
+                [Memory::Free, Memory::Evicting, Memory::Exhausted][usize::from(state)],
             )
         };
 

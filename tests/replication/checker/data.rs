@@ -6,7 +6,7 @@
 use shoal_replication::logs::{Change, Chunk, Cursor, Record, Write};
 use shoal_replication::transaction::{CommitId, Intent, Mode, Verdict};
 use shoal_replication::{Epoch, Keys, Loss, Payload, Position};
-use shoal_types::{Scope, Slot};
+use shoal_types::{Demand, Scope, Slot};
 
 use crate::set::Set;
 use crate::transaction::op_of;
@@ -241,7 +241,10 @@ impl Store {
                 read: None,
                 value,
             }),
-            adds_data: new.is_some_and(|value| value.count() > 0),
+            demand: Demand {
+                bytes: new.is_some_and(|value| value.count() > 0).into(),
+                removes: false,
+            },
             reply: Reply {
                 has_changed: new.is_some(),
                 count: new.unwrap_or(old).count(),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use shoal_replication::logs::{self, Permit, Request, RequestId, Write};
 use shoal_replication::restart::{Header, Restore, Roster};
-use shoal_replication::transaction::{Commit, CommitId, Evidence, Step, Verdict};
+use shoal_replication::transaction::{Commit, CommitId, Evidence, Proposed, Step, Verdict};
 use shoal_replication::{Config, Control, Instance, Logs, Routes, View, control};
-use shoal_types::{NodeId, Slot, UptimeMs};
+use shoal_types::{Demand, NodeId, Slot, UptimeMs};
 
 use crate::data::{self, INITIAL, Reply, Store, slot_of};
 use crate::packet::{Content, Packet};
@@ -334,7 +334,13 @@ impl Node {
                     io.now,
                     routes,
                     permit,
-                    data::intent(commit, key, read),
+                    Proposed {
+                        intent: data::intent(commit, key, read),
+                        demand: Demand {
+                            bytes: 1,
+                            removes: false,
+                        },
+                    },
                     evidence,
                     &mut io.logs,
                 )

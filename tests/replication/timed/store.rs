@@ -51,7 +51,10 @@ impl Store {
         Write {
             keys: Keys::one(increment.key.hash),
             effects: Some(increment),
-            adds_data: true,
+            demand: shoal_types::Demand {
+                bytes: 1,
+                removes: false,
+            },
             reply,
         }
     }

@@ -315,7 +315,14 @@ impl<'a> World<'a> {
             Action::Expire { node, key } => {
                 self.with_node(node, |node, io| node.expire(io, key))?;
             }
-            Action::Memory(node, memory) => self.input(node, control::Input::Memory(memory))?,
+            Action::Memory(node, memory) => {
+                let room = match memory {
+                    control::Memory::Exhausted => shoal_types::Room::of(0),
+                    _ => shoal_types::Room::UNLIMITED,
+                };
+                self.input(node, control::Input::Memory(memory))?;
+                self.input(node, control::Input::Room(room))?;
+            }
             Action::Multiply(node, factor) => {
                 self.input(
                     node,

@@ -34,6 +34,29 @@ fn repair_now_ends_the_delay() {
 }
 
 #[test]
+fn repair_leaves_room_for_writes_also_after_the_delay() {
+    simulate(Setup::of(10), |run| {
+        tell_all(run, &Input::Memory(Memory::Tight));
+        run.cluster.crash(1);
+        assert_no_transfer_for(run, REPAIR_DELAY_MS + SETTLING_MS_MAX);
+        tell_all(run, &Input::Memory(Memory::Evicting));
+        assert_prompt_repair(run);
+    });
+}
+
+#[test]
+fn node_that_restarts_may_take_the_room_for_writes() {
+    simulate(Setup::of(10), |run| {
+        tell_all(run, &Input::Memory(Memory::Tight));
+        run.cluster.crash(1);
+        assert_no_transfer_for(run, SETTLING_MS_MAX);
+        run.cluster.start(&[1]);
+        tell_all(run, &Input::Memory(Memory::Tight));
+        assert_prompt_repair(run);
+    });
+}
+
+#[test]
 fn node_resigns_and_restarts_without_being_replaced() {
     simulate(Setup::of(10), |run| {
         tell_all(run, &Input::Memory(Memory::Evicting));
