@@ -37,6 +37,7 @@
 //! | 1 | [`telemetry`] | logs, metrics and traces |
 //! | 0 | [`replication`] | the primary-ordered replication protocol, as a state machine |
 //! | 0 | [`commands`] | the data commands, as functions over the keys of one slot |
+//! | 0 | [`decode`] | text files, certificates and private keys, with errors that quote nothing |
 //! | 0 | [`ring`] | the owners of each slot, as a pure function of the members |
 //! | 0 | [`store`] | the in-memory store, with LRU eviction |
 //! | 0 | [`types`] | keys, slots, versions and entries |
@@ -100,6 +101,7 @@ pub struct Clients;
 pub use shoal_client as client;
 pub use shoal_commands as commands;
 pub use shoal_copy as copy;
+pub use shoal_decode as decode;
 pub use shoal_gossip as gossip;
 pub use shoal_link as link;
 pub use shoal_lua as lua;

@@ -72,6 +72,10 @@ pub(super) async fn run(args: &ConfigArgs, settings: &Settings) -> Result<(), Fa
 /// Formats one setting as a TOML line, or as a comment if it is not set.
 fn line(key: &str, flag: &Arg, settings: &Settings, derived: Option<&str>) -> String {
     let mut values = settings.values(flag.get_id().as_str());
+    if matches!(flag.get_action(), ArgAction::SetTrue) {
+        // A variable can also say `yes` or `1`.
+        values = vec![settings.is_on(flag.get_id().as_str()).to_string()];
+    }
     if let Some(derived) = derived
         && values.is_empty()
     {
@@ -89,8 +93,10 @@ fn line(key: &str, flag: &Arg, settings: &Settings, derived: Option<&str>) -> St
 
 /// Formats a value as TOML.
 fn to_toml(flag: &Arg, text: String) -> String {
-    let is_bare = matches!(flag.get_action(), ArgAction::SetTrue) || text.parse::<i64>().is_ok();
-    if is_bare {
+    let is_integer = text
+        .parse::<i64>()
+        .is_ok_and(|number| number.to_string() == text);
+    if is_integer || matches!(flag.get_action(), ArgAction::SetTrue) {
         text
     } else {
         Value::String(text).to_string()

@@ -9,7 +9,6 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use super::{Failure, node, output, target};
-use crate::config::check_is_path;
 use crate::copy::{Endpoint, Error, Key, Options, Outcome, Progress, copy};
 use crate::security;
 
@@ -113,7 +112,11 @@ fn endpoint(side: &str, text: &str, key_file: Option<&PathBuf>) -> Result<Endpoi
     let mut endpoint = text
         .parse()
         .map_err(|error| usage(format!("invalid {side}: {error}")))?;
-    check_is_path(&format!("--{side}-key-file"), key_file).map_err(usage)?;
+    if matches!(endpoint, Endpoint::File(_)) && security::looks_like_secret(text) {
+        return Err(usage(format!(
+            "invalid {side}: expected a URL or a path, but got a secret"
+        )));
+    }
     if let (Endpoint::Server(server), Some(path)) = (&mut endpoint, key_file) {
         server.password = security::read_private_file(path)
             .map_err(usage)?

@@ -34,13 +34,13 @@ pub(super) async fn run(args: &GetArgs) -> Result<(), Failure> {
         None => client.get(&args.key).await?,
     };
     let mut hit = hit.ok_or_else(not_found)?;
-    output::write(&hit.value).await?;
+    output::value(&hit.value).await?;
     while let Some(cursor) = hit.next_cursor {
         hit = client
             .get_page(&args.key, cursor)
             .await?
             .ok_or_else(not_found)?;
-        output::write([b"\n", &hit.value[..]].concat()).await?;
+        output::value(&[b"\n", &hit.value[..]].concat()).await?;
     }
     if io::stdout().is_terminal() {
         output::write("\n").await

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 
 use super::{Failure, output};
+use crate::decode;
 use crate::security::{ApiKeys, FileError, Grant, Right};
 
 #[derive(Args, Debug)]
@@ -23,8 +24,8 @@ pub(super) struct KeyArgs {
         default_value = "read,write"
     )]
     rights: Vec<Right>,
-    /// Allow the client to access only the cache keys that start with this prefix; repeatable
-    /// [default: all keys]
+    /// Allow the client to access only the cache keys that start with this prefix; repeatable.
+    /// It is literal text, and no pattern [default: all keys]
     #[arg(long, value_name = "PREFIX")]
     prefix: Vec<String>,
     /// Add an entry for the client to this API key file, creating the file if necessary [default:
@@ -60,10 +61,15 @@ fn add(file: &Path, grant: &Grant) -> Result<(), FileError> {
         path: file.into(),
         source,
     };
-    let text = match fs::read_to_string(file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+    let bytes = match fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         read => read.map_err(unreadable)?,
     };
+    let text = decode::text(&bytes).map_err(|error| FileError::contents(file, error))?;
+    if str::from_utf8(&bytes).is_err() {
+        let reason = "the file is in UTF-16; save it as UTF-8 to add a key";
+        return Err(FileError::contents(file, reason));
+    }
 
     let separator = if text.is_empty() || text.ends_with('\n') {
         ""

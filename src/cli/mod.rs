@@ -4,6 +4,7 @@
 //! Invariant: a command exits with a meaningful exit code even if it cannot write to stdout or
 //! stderr.
 
+mod arguments;
 mod bench;
 mod config;
 mod copy;
@@ -224,8 +225,7 @@ impl From<ClientError> for Failure {
 /// Parses the command line, runs the command, and returns its exit code. A node defragments `heap`,
 /// if given.
 pub fn main(heap: Option<&'static dyn Heap>) -> ExitCode {
-    let command = environment::without_empty(Cli::command());
-    let read = Settings::read(&command);
+    let read = Settings::read(&arguments::command());
     let parsed =
         read.and_then(|settings| Ok((Cli::from_arg_matches(&settings.matches)?.command, settings)));
     let (parsed, settings) = match parsed {

@@ -4,7 +4,7 @@
 //! blocked. Unlike `println!`, these functions return an error instead of panicking if the pipe is
 //! closed or the disk is full.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IsTerminal};
 use std::time::Duration;
 
 use tokio::io::{AsyncWrite, AsyncWriteExt};
@@ -26,6 +26,15 @@ pub(super) async fn write(bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
     })
 }
 
+/// Writes a value: to a terminal as text that cannot control it, and elsewhere byte for byte.
+pub(super) async fn value(bytes: &[u8]) -> Result<(), Failure> {
+    if io::stdout().is_terminal() {
+        write(escaped_lines(bytes)).await
+    } else {
+        write(bytes).await
+    }
+}
+
 pub(super) async fn line(text: &str) -> Result<(), Failure> {
     write(format!("{text}\n")).await
 }
@@ -39,7 +48,7 @@ pub(super) async fn stderr_line(text: &str) -> Result<(), Failure> {
 /// Prints an error message to stderr. Write errors are ignored, because the exit code also reports
 /// that the command failed.
 pub(super) async fn print_error(reason: &str) {
-    let text = format!("shoal: {reason}\n");
+    let text = format!("shoal: {}\n", escaped_lines(reason.as_bytes()));
     let _ = timeout(
         ERROR_WRITE_TIMEOUT,
         write_to(&mut tokio::io::stderr(), text.as_bytes()),
@@ -62,6 +71,20 @@ pub(super) fn escaped(text: &str) -> String {
             }
             line
         })
+}
+
+/// Like [`escaped`], but keeps line feeds and tabs. It also escapes bytes that are not UTF-8.
+fn escaped_lines(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for part in chunk.valid().split_inclusive(['\n', '\t']) {
+            let words = part.trim_end_matches(['\n', '\t']);
+            text.push_str(&escaped(words));
+            text.push_str(&part[words.len()..]);
+        }
+        text.push_str(&chunk.invalid().escape_ascii().to_string());
+    }
+    text
 }
 
 /// Aligns `rows` below `header`, and [escapes](escaped) their cells.
@@ -96,6 +119,14 @@ async fn write_to(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn value_keeps_its_lines_on_a_terminal() {
+        assert_eq!(
+            escaped_lines(b"a\n\tb\x1b[2J\xff\x9b\r\n"),
+            "a\n\tb\\u{1b}[2J\\xff\\x9b\\r\n"
+        );
+    }
 
     #[test]
     fn control_characters_and_line_breaks_are_escaped() {

@@ -9,13 +9,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 use tokio::signal::unix::Signal;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use super::settings::Settings;
-use super::{Cli, Failure, Target, environment, output, systemd};
+use super::{Failure, Target, arguments, output, systemd};
 use crate::config::NodeArgs;
 use crate::server::Server;
 use crate::telemetry::Logs;
@@ -72,8 +72,7 @@ pub(super) async fn reload_loop(
 }
 
 fn reload(server: &Server, logs: &Logs, old: &Settings) -> Result<Settings, String> {
-    let new = Settings::read(&environment::without_empty(Cli::command()))
-        .map_err(|error| error.to_string())?;
+    let new = Settings::read(&arguments::command()).map_err(|error| error.to_string())?;
     let args =
         NodeArgs::from_arg_matches(new.subcommand_matches()).map_err(|error| error.to_string())?;
     server.reload().map_err(|error| error.to_string())?;

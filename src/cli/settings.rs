@@ -14,6 +14,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, Error};
 use toml::{Table, Value};
 
+use super::arguments::{misplaced_secret, without_secret};
 use super::environment::nearest;
 use crate::security;
 
@@ -35,7 +36,28 @@ impl Settings {
     /// # Errors
     /// Fails if the command line or the file is invalid.
     pub(super) fn read(command: &Command) -> Result<Settings, Error> {
-        Settings::parse(command, std::env::args_os().collect())
+        let settings =
+            Settings::parse(command, std::env::args_os().collect()).map_err(without_secret)?;
+
+        // The settings of a node are in its log, and some are sent to its clients.
+        if let Some((name @ ("node" | "config"), _)) = settings.matches.subcommand() {
+            let flags = command
+                .find_subcommand(name)
+                .into_iter()
+                .flat_map(Command::get_arguments);
+            for flag in flags {
+                let values = settings.values(flag.get_id().as_str());
+                if values
+                    .iter()
+                    .any(|value| security::looks_like_secret(value))
+                {
+                    return Err(misplaced_secret(
+                        flag.get_long().map(|long| format!("--{long}")),
+                    ));
+                }
+            }
+        }
+        Ok(settings)
     }
 
     fn parse(command: &Command, mut arguments: Vec<OsString>) -> Result<Settings, Error> {
@@ -105,6 +127,11 @@ impl Settings {
             .collect()
     }
 
+    /// Whether a switch is on.
+    pub(super) fn is_on(&self, id: &str) -> bool {
+        self.subcommand_matches().get_flag(id)
+    }
+
     /// Returns the path of the configuration file, if any.
     pub(super) fn path(&self) -> Option<PathBuf> {
         self.file.as_ref().map(|(path, _)| path.clone())
@@ -112,10 +139,10 @@ impl Settings {
 
     /// Returns the IDs of the flags whose values differ between `self` and `other`.
     pub(super) fn changed(&self, other: &Settings) -> Vec<String> {
-        let ids = self
-            .subcommand_matches()
-            .ids()
-            .map(clap::Id::as_str)
+        let both = [self, other].map(|settings| settings.subcommand_matches().ids());
+        let ids = BTreeSet::from_iter(both.into_iter().flatten().map(clap::Id::as_str));
+        let ids = ids
+            .into_iter()
             .filter(|id| self.values(id) != other.values(id));
         ids.map(str::to_string).collect()
     }
@@ -144,10 +171,16 @@ type Flags<'a> = BTreeMap<&'a str, &'a Arg>;
 /// Parses a configuration file. Returns each flag that the file sets, together with the equivalent
 /// command-line arguments.
 fn parse<'a>(text: &str, flags: &Flags<'a>) -> Result<Vec<(&'a Arg, Vec<OsString>)>, String> {
-    let table: Table = text
-        .parse()
-        .map_err(|error: toml::de::Error| error.to_string())?;
+    // The parser's own message quotes the line, which may be that of a secret.
+    let table: Table = text.parse().map_err(|error: toml::de::Error| {
+        let before = text.get(..error.span().unwrap_or_default().start);
+        let line = before.unwrap_or_default().split('\n').count();
+        format!("line {line} is not valid TOML: {}", error.message())
+    })?;
     let entries = table.into_iter().map(|(key, value)| {
+        if security::looks_like_secret(&key) {
+            return Err("a key is a secret; put that in a separate file".into());
+        }
         let flag = *flags.get(&*key).ok_or_else(|| {
             let nearest = nearest(&key, flags.keys().copied());
             format!(
@@ -166,13 +199,16 @@ fn to_args(key: &str, flag: &Arg, value: Value) -> Result<Vec<OsString>, String>
     let to_arg = |value: &Value| match value {
         Value::String(text) => Ok(format!("--{key}={text}").into()),
         Value::Integer(number) => Ok(format!("--{key}={number}").into()),
-        _ => Err(format!("{key} must be a string or an integer, not {value}")),
+        _ => Err(format!(
+            "{key} must be a string or an integer, but its type is {}",
+            value.type_str()
+        )),
     };
     let is_switch = matches!(flag.get_action(), ArgAction::SetTrue);
     match value {
         Value::Boolean(true) if is_switch => Ok(vec![format!("--{key}").into()]),
         Value::Boolean(false) if is_switch => Ok(Vec::new()),
-        other if is_switch => Err(format!("{key} must be true or false, not {other}")),
+        _ if is_switch => Err(format!("{key} must be true or false, without quotes")),
         Value::Array(values) if matches!(flag.get_action(), ArgAction::Append) => {
             values.iter().map(to_arg).collect()
         }
@@ -188,9 +224,9 @@ fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
         .arg(flag.clone().env(None::<&str>));
     let parsed = single_flag.try_get_matches_from(args);
     parsed.map(drop).map_err(|error| {
-        let text = error.to_string();
+        let text = without_secret(error).to_string();
         let reason = text.split("\n\n").next().unwrap_or_default();
-        reason.trim_prefix("error: ").into()
+        reason.trim_prefix("error: ").trim_end().into()
     })
 }
 
@@ -198,10 +234,8 @@ fn check(flag: &Arg, args: &[OsString]) -> Result<(), String> {
 mod tests {
     use std::fs;
 
-    use clap::CommandFactory;
-
     use super::*;
-    use crate::cli::Cli;
+    use crate::cli::arguments::command;
 
     fn parse(text: &str, arguments: &[&str]) -> Result<Settings, String> {
         let dir = std::env::temp_dir().join(format!("shoal-settings-{}", std::process::id()));
@@ -212,7 +246,7 @@ mod tests {
         let all = ["shoal", "node", "--config", path.to_str().unwrap()]
             .into_iter()
             .chain(arguments.iter().copied());
-        let parsed = Settings::parse(&Cli::command(), all.map(OsString::from).collect());
+        let parsed = Settings::parse(&command(), all.map(OsString::from).collect());
         fs::remove_file(path).unwrap();
         parsed.map_err(|error| error.to_string())
     }

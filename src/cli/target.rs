@@ -10,7 +10,7 @@ use tokio_rustls::rustls;
 
 use super::Failure;
 use crate::client::{Access, Client, ClientConfig, ClientTls, NodeClient, TlsError};
-use crate::config::{HostPort, List, Listen, check_is_path, server_name};
+use crate::config::{List, Listen, NodeAddress, server_name};
 use crate::security::{self, FileError};
 
 /// The environment variable for a node's `--listen` flag. Commands use it to find the local node.
@@ -24,10 +24,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The nodes that a command connects to, and the credentials to use.
 #[derive(Args, Clone, Debug)]
 pub(super) struct Target {
-    /// Address of a node (host:port), or a comma-separated list of addresses [default: the local
+    /// Address of a node (host:port, or host for port 8001), or a comma-separated list of addresses [default: the local
     /// node, on port 8001 or the port in SHOAL_LISTEN]
     #[arg(long, value_name = "ADDR", env = "SHOAL_NODE")]
-    node: Option<List<HostPort>>,
+    node: Option<List<NodeAddress>>,
     /// File containing the API key [default: /etc/shoal/access/admin-key, if it is readable and
     /// --node is not set]
     #[arg(long, value_name = "FILE", env = "SHOAL_KEY_FILE")]
@@ -125,7 +125,7 @@ impl Target {
     /// container find the node automatically.
     fn addresses(&self) -> Result<Vec<String>, Failure> {
         if let Some(List(nodes)) = &self.node {
-            let addresses: Vec<String> = nodes.iter().map(|node| node.as_str().into()).collect();
+            let addresses: Vec<String> = nodes.iter().map(|node| node.0.as_str().into()).collect();
             let none = || Failure::Usage("--node requires at least one host:port".into());
             return Some(addresses)
                 .filter(|addresses| !addresses.is_empty())
@@ -142,8 +142,6 @@ impl Target {
 
     pub(super) fn access(&self) -> Result<Access, Failure> {
         let usage = |error: FileError| Failure::Usage(error.to_string());
-        check_is_path("--key-file", self.key_file.as_ref())
-            .map_err(|error| Failure::Usage(error.to_string()))?;
         let package_key = || {
             Some(Path::new(PACKAGE_ADMIN_KEY))
                 .filter(|path| self.node.is_none() && File::open(path).is_ok())

@@ -4,8 +4,7 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -82,13 +81,15 @@ pub(super) fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Reads the file whose path is in the environment variable `name`.
+/// Reads the file whose path is in the environment variable `name`. An error omits the path, because
+/// the variable may hold the secret itself.
 fn read_env_file(name: &str) -> super::Result<Option<String>> {
+    let invalid = |error: &dyn fmt::Display| {
+        ClientError::Invalid(format!("cannot read the file that {name} names: {error}"))
+    };
     let read = |path: String| {
-        let text = std::fs::read_to_string(&path);
-        text.map_err(|error| {
-            ClientError::Invalid(format!("cannot read {path} (from {name}): {error}"))
-        })
+        let bytes = std::fs::read(path).map_err(|error| invalid(&error))?;
+        shoal_decode::text(&bytes).map_err(|error| invalid(&error))
     };
     env_var(name).map(read).transpose()
 }
@@ -121,7 +122,7 @@ pub enum TlsError {
     #[error("{0}")]
     Certificate(String),
     /// The client's private key is missing or invalid.
-    #[error("invalid private key: {0}")]
+    #[error("{0}")]
     Key(String),
 }
 
@@ -140,9 +141,7 @@ impl ClientTls {
         }
 
         let invalid = |error: rustls::Error| TlsError::Certificate(error.to_string());
-        #[expect(deprecated, reason = "deny.toml says why shoal uses ring")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider);
+        let config = ClientConfig::builder_with_provider(shoal_decode::provider());
         let config = config
             .with_safe_default_protocol_versions()
             .map_err(invalid)?;
@@ -150,7 +149,7 @@ impl ClientTls {
         let config = match identity {
             None => config.with_no_client_auth(),
             Some((certificate, key)) => {
-                let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
+                let key = shoal_decode::private_key(key);
                 let key = key.map_err(|error| TlsError::Key(error.to_string()))?;
                 let chain = certificates(certificate).map_err(TlsError::Certificate)?;
                 config.with_client_auth_cert(chain, key).map_err(invalid)?
@@ -179,15 +178,11 @@ impl ClientTls {
     pub async fn connect(&self, stream: TcpStream, host: &str) -> io::Result<TlsStream<TcpStream>> {
         let from_host = || ServerName::try_from(host.to_string()).map_err(io::Error::other);
         let name = self.server_name.clone().map_or_else(from_host, Ok)?;
-        self.connector.connect(name, stream).await
+        let connected = self.connector.connect(name, stream).await;
+        connected.map_err(shoal_decode::explain_handshake)
     }
 }
 
 fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    match certificates {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err("no PEM certificate found".into()),
-        Err(error) => Err(error.to_string()),
-    }
+    shoal_decode::certificates(text).map_err(|error| error.to_string())
 }

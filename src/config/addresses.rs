@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use super::units::{HostName, HostPort, ValueError};
 use super::{ConfigError, host_name, invalid_flag};
+use crate::security::looks_like_secret;
 
 /// The default port.
 const DEFAULT_PORT: u16 = 8001;
@@ -51,31 +52,47 @@ impl FromStr for Listen {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Listen, ValueError> {
-        with_defaults(text).parse().map(Listen)
+        if !text.starts_with(':') || text.parse::<IpAddr>().is_ok() {
+            return with_default_port(text).parse().map(Listen);
+        }
+        // Listen on the IPv6 wildcard address, or on 0.0.0.0 if IPv6 is disabled on this system.
+        let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
+        let host = if has_ipv6 { "[::]" } else { "0.0.0.0" };
+        format!("{host}{text}").parse().map(Listen)
     }
 }
 
-fn with_defaults(listen: &str) -> String {
-    let bare = listen.trim_start_matches('[').trim_end_matches(']');
+/// The address of another node. A host without a port uses the default port. It can also be a URL
+/// with a port, as `shoal demo` prints.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeAddress(pub(crate) HostPort);
+
+impl FromStr for NodeAddress {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<NodeAddress, ValueError> {
+        let address = match text.strip_prefix("http://") {
+            Some(url) => url.trim_suffix('/').parse(),
+            // Without brackets, the end of an IPv6 address could be a port.
+            None if text.contains(':') && !text.ends_with(']') => text.parse(),
+            None => with_default_port(text).parse(),
+        };
+        address.map(NodeAddress)
+    }
+}
+
+fn with_default_port(address: &str) -> String {
+    let bare = address.trim_start_matches('[').trim_end_matches(']');
     if let Ok(ip) = bare.parse::<IpAddr>() {
         return SocketAddr::new(ip, DEFAULT_PORT).to_string();
     }
-    if listen.starts_with(':') {
-        // Listen on the IPv6 wildcard address, or on 0.0.0.0 if IPv6 is disabled on this system.
-        let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
-        return if has_ipv6 {
-            format!("[::]{listen}")
-        } else {
-            format!("0.0.0.0{listen}")
-        };
-    }
     // Require a letter, so that a bare port such as `8001` is not mistaken for a host name.
     let is_name =
-        listen.parse::<HostName>().is_ok() && listen.contains(|c: char| c.is_ascii_alphabetic());
-    if is_name {
-        format!("{listen}:{DEFAULT_PORT}")
+        address.parse::<HostName>().is_ok() && address.contains(|c: char| c.is_ascii_alphabetic());
+    if is_name && !looks_like_secret(address) {
+        format!("{address}:{DEFAULT_PORT}")
     } else {
-        listen.to_string()
+        address.to_string()
     }
 }
 
@@ -95,7 +112,7 @@ impl FromStr for Advertise {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Advertise, ValueError> {
-        if text == "auto" {
+        if text.eq_ignore_ascii_case("auto") {
             return Ok(Advertise::Auto);
         }
         let ip = text.trim_matches(['[', ']']).parse().map(Advertise::Ip);
@@ -235,11 +252,10 @@ mod tests {
             ("[::1]", "[::1]:8001"),
             ("node1", "node1:8001"),
             ("node1.example:9001", "node1.example:9001"),
-            ("8001", "8001"),
-            ("", ""),
         ] {
-            assert_eq!(with_defaults(given), expected);
+            assert_eq!(given.parse::<Listen>().unwrap().0.as_str(), expected);
         }
+        assert!("8001".parse::<Listen>().is_err() && "".parse::<Listen>().is_err());
     }
 
     #[test]

@@ -22,13 +22,13 @@ use clap::{Args, ValueEnum};
 use hyper::Uri;
 use rand::RngExt;
 
-pub use self::addresses::{Advertise, Listen};
+pub use self::addresses::{Advertise, Listen, NodeAddress};
 pub use self::limits::LimitArgs;
 use self::memory::MaxMemory;
 pub use self::memory::{EntryMemory, MemoryFlags, MemoryLimits};
 pub use self::redis::{RedisAdvertise, RedisArgs, RedisConfig};
+pub(crate) use self::security::SECRET_VARIABLE;
 pub use self::security::SecurityArgs;
-pub(crate) use self::security::{SECRET_VARIABLE, check_is_path};
 pub(crate) use self::units::server_name;
 pub use self::units::{ClusterName, Count, HostName, HostPort, List, Size, Span, ValueError};
 use crate::edge::Limits;
@@ -97,10 +97,10 @@ pub struct NodeArgs {
     /// address]
     #[arg(long, value_name = "NAME", env = "SHOAL_ZONE", value_parser = units::zone)]
     pub zone: Option<Zone>,
-    /// Seed node to join, as host:port; repeatable or comma-separated. If a host name resolves to
+    /// Seed node to join, as host:port or host (port 8001); repeatable or comma-separated. If a host name resolves to
     /// several addresses, all of them are tried [default: none, which starts a new cluster]
     #[arg(long, value_name = "ADDR", env = "SHOAL_JOIN")]
-    pub join: Vec<List<HostPort>>,
+    pub join: Vec<List<NodeAddress>>,
     /// Time to wait for the --join nodes before starting a new cluster without them: 1s to 1h. If
     /// --quorum is not set, make this longer than the DNS cache TTL of the --join host names.
     /// Otherwise, stale DNS records can cause nodes to start separate clusters
@@ -317,7 +317,7 @@ impl TryFrom<&NodeArgs> for Config {
             .join
             .iter()
             .flat_map(|list| &list.0)
-            .map(|seed| seed.as_str().into())
+            .map(|seed| seed.0.as_str().into())
             .collect();
         let advertise = addresses::advertised(args.advertise.as_ref(), listen, &seeds)?;
 

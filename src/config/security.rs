@@ -12,9 +12,7 @@ use tokio_rustls::rustls;
 
 use super::units::{HostName, List, server_name};
 use super::{ConfigError, invalid_flag};
-use crate::security::{
-    Keyring, OpenTo, SecretSource, SecurityConfig, TlsConfig, looks_like_api_key,
-};
+use crate::security::{Keyring, OpenTo, SecretSource, SecurityConfig, TlsConfig};
 
 /// The environment variable that contains the cluster secrets, one per line.
 pub(crate) const SECRET_VARIABLE: &str = "SHOAL_CLUSTER_SECRET";
@@ -77,7 +75,6 @@ impl SecurityArgs {
             .api_keys_file
             .clone()
             .or_else(|| credential(API_KEYS_CREDENTIAL));
-        check_is_path("--api-keys-file", self.api_keys_file.as_ref())?;
 
         if secret.is_none() && !self.insecure && !listen.ip().is_loopback() {
             let reason = "a non-loopback address requires a cluster secret. Generate one with `shoal secret` \
@@ -123,7 +120,6 @@ impl SecurityArgs {
     /// Fails if both the flag and the environment variable are set, or if the variable is
     /// malformed. A malformed secret is never silently ignored.
     pub fn secret(&self) -> Result<Option<SecretSource>, ConfigError> {
-        check_is_path("--cluster-secret-file", self.cluster_secret_file.as_ref())?;
         match (&self.cluster_secret_file, std::env::var_os(SECRET_VARIABLE)) {
             (Some(path), Some(_)) => Err(invalid_flag(
                 "cluster-secret-file",
@@ -190,20 +186,4 @@ impl SecurityArgs {
 fn credential(name: &str) -> Option<PathBuf> {
     let path = PathBuf::from(std::env::var_os(CREDENTIALS_VARIABLE)?).join(name);
     (!matches!(path.try_exists(), Ok(false))).then_some(path)
-}
-
-/// Fails if the user passed a secret instead of a file path. This keeps the secret out of the logs:
-/// a "file not found" error would include the path.
-pub(crate) fn check_is_path(flag: &str, path: Option<&PathBuf>) -> Result<(), ConfigError> {
-    let is_secret = path.is_some_and(|path| {
-        let text = path.to_string_lossy();
-        Keyring::parse(&text).is_ok() || looks_like_api_key(&text)
-    });
-    let reason = "expected the path of a file, but got a secret. Replace the secret, because other users \
-                  may have seen it in the process list";
-    if is_secret {
-        Err(ConfigError::redacted(flag, reason))
-    } else {
-        Ok(())
-    }
 }

@@ -88,11 +88,11 @@ fn invalid_flag_error_lists_accepted_values() {
         (["--max-value-size", "0"], "from 1B to 1GiB"),
         (
             ["--request-timeout", "2"],
-            "an integer with a unit (ms, s, m or h), from 1s to 60s",
+            "a number with a unit (ms, s, m or h), from 1s to 60s",
         ),
         (
             ["--drain-timeout", "2h"],
-            "an integer with a unit (ms, s, m or h), from 0s to 1h",
+            "a number with a unit (ms, s, m or h), from 0s to 1h",
         ),
         (
             ["--allow-host", "http://a"],

@@ -8,7 +8,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::{ByteSize, ParseOptions};
 use hyper::Uri;
+use jiff::SignedDuration;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 use tokio_rustls::rustls;
@@ -74,24 +76,12 @@ impl<const MIN: usize, const MAX: usize> FromStr for Size<MIN, MAX> {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
-        let (number, unit) = split_unit(text);
-        let factor = match unit {
-            "" | "B" => Some(1),
-            "KiB" | "Ki" => Some(1 << 10),
-            "MiB" | "Mi" => Some(1 << 20),
-            "GiB" | "Gi" => Some(1 << 30),
-            "TiB" | "Ti" => Some(1 << 40),
-            "KB" | "kB" => Some(1_000),
-            "MB" => Some(1_000_000),
-            "GB" => Some(1_000_000_000),
-            "TB" => Some(1_000_000_000_000),
-            _ => None,
-        };
-        let bytes = number
-            .parse::<usize>()
-            .ok()
-            .zip(factor)
-            .and_then(|(number, unit)| number.checked_mul(unit));
+        // `1G` is decimal in Redis and Kubernetes, but binary in Docker and systemd.
+        let parsed = ParseOptions::default()
+            .reject_short_units()
+            .parse(text.trim());
+        let bytes = parsed.ok().filter(|size| *size < ByteSize::MAX);
+        let bytes = bytes.and_then(|size| usize::try_from(size.as_u64()).ok());
 
         let accepted = "must be a size in bytes, with an optional unit: KiB, MiB, GiB, TiB (or Ki, Mi, Gi, Ti), KB, MB, GB or TB";
         match bytes {
@@ -137,26 +127,19 @@ impl<const MIN_MS: u64, const MAX_MS: u64> FromStr for Span<MIN_MS, MAX_MS> {
     type Err = ValueError;
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
-        let (number, unit) = split_unit(text);
-        let unit_ms = match unit {
-            "ms" => Some(1),
-            "s" => Some(1000),
-            "m" => Some(60_000),
-            "h" => Some(3_600_000),
-            _ => None,
+        let duration = match text.trim() {
+            "0" => Some(SignedDuration::ZERO),
+            text => text.to_ascii_lowercase().parse().ok(),
         };
-        let ms = number
-            .parse::<u64>()
-            .ok()
-            .zip(unit_ms)
-            .and_then(|(number, unit)| number.checked_mul(unit));
+        let duration = duration.and_then(|duration| Duration::try_from(duration).ok());
+        let range = Duration::from_millis(MIN_MS)..=Duration::from_millis(MAX_MS);
 
-        match ms.filter(|ms| (MIN_MS..=MAX_MS).contains(ms)) {
-            Some(ms) => Ok(Span(Duration::from_millis(ms))),
+        match duration.filter(|duration| range.contains(duration)) {
+            Some(duration) => Ok(Span(duration)),
             None => {
                 let [shortest, longest] = [MIN_MS, MAX_MS].map(format_duration);
                 let reason = format!(
-                    "must be an integer with a unit (ms, s, m or h), from {shortest} to {longest}"
+                    "must be a number with a unit (ms, s, m or h), from {shortest} to {longest}"
                 );
                 Err(ValueError(reason))
             }
@@ -174,15 +157,6 @@ fn format_duration(ms: u64) -> String {
     }
 }
 
-/// Splits a string into its leading digits and the unit that follows.
-fn split_unit(text: &str) -> (&str, &str) {
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    (number, unit.trim())
-}
-
 impl<const MIN: usize, const MAX: usize> Count<MIN, MAX> {
     /// Returns the value as a `usize`.
     #[must_use]
@@ -196,6 +170,7 @@ impl<const MIN: usize, const MAX: usize> FromStr for Count<MIN, MAX> {
 
     fn from_str(text: &str) -> Result<Self, ValueError> {
         let number = text
+            .trim()
             .parse()
             .ok()
             .filter(|number| (MIN..=MAX).contains(number));

@@ -17,6 +17,7 @@ use super::{Edge, Tenant};
 use crate::commands::Lookups;
 use crate::lua::sha1;
 use crate::runtime::Now;
+use crate::security::looks_like_secret;
 use crate::telemetry::{ACCESS_LOG, CommandName, Protocol};
 use crate::types::KeyText;
 
@@ -166,7 +167,12 @@ impl Edge {
             self.node.metrics.refused_commands.inc();
         }
 
-        let message = format!("{message:.300}");
+        // An error can repeat the arguments of a command, such as those of a misspelled `AUTH`.
+        let message = if looks_like_secret(message) {
+            "the message is withheld, because it repeats a secret that the client has sent".into()
+        } else {
+            format!("{message:.300}")
+        };
         let problem = Problem {
             cause,
             command,

@@ -16,7 +16,12 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use rand::CryptoRng;
 use shoal_types::{NodeId, UptimeMs};
 
+use super::prefixes;
+use super::redact::looks_like_secret;
 use super::signature::{Hash, hash};
+
+/// A word of an error is left out if it is longer than this, because it may be a secret.
+const QUOTED_CHARS_MAX: usize = 16;
 
 /// An error parsing the API keys file or generating a new key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +30,7 @@ pub enum ApiKeyError {
     #[error("expected NAME HASH RIGHTS [PREFIX]…, as printed by `shoal key NAME`")]
     MissingFields,
     /// The client name is invalid. For simplicity, client names follow the same rules as node IDs.
-    #[error("invalid client name {0:?}: expected 1-64 letters, digits, '.', '_' or '-'")]
+    #[error("invalid client name {0}: expected 1-64 letters, digits, '.', '_' or '-'")]
     Name(String),
     /// The hash field is malformed. The error message omits the field, because it might contain a
     /// plaintext API key.
@@ -34,11 +39,16 @@ pub enum ApiKeyError {
     )]
     Hash,
     /// The permission name is not recognized.
-    #[error("unknown right {0:?}: expected read, write, metrics or operate")]
+    #[error(
+        "unknown right {0}: expected read, write, metrics or operate, separated by commas without spaces"
+    )]
     Right(String),
-    /// A prefix is empty or contains whitespace. The API keys file cannot represent such a prefix.
-    #[error("invalid prefix {0:?}: must be non-empty and contain no whitespace")]
-    Prefix(String),
+    /// The API keys file cannot represent a prefix, for this reason.
+    #[error("invalid prefix: {0}")]
+    Prefix(&'static str),
+    /// A prefix may be meant as this instead.
+    #[error("a prefix looks like {0}. If it is meant literally, put it in double quotes")]
+    AmbiguousPrefix(&'static str),
     /// The prefixes would not hide other keys from this client.
     #[error(
         "the operate right shows the names of all cache keys, and cannot be limited to prefixes; use two API keys"
@@ -96,8 +106,10 @@ impl FromStr for Right {
     type Err = ApiKeyError;
 
     fn from_str(text: &str) -> Result<Right, ApiKeyError> {
-        let right = Right::ALL.into_iter().find(|right| right.name() == text);
-        right.ok_or_else(|| ApiKeyError::Right(text.into()))
+        let right = Right::ALL
+            .into_iter()
+            .find(|right| right.name().eq_ignore_ascii_case(text));
+        right.ok_or_else(|| ApiKeyError::Right(quoted(text)))
     }
 }
 
@@ -132,19 +144,14 @@ impl Grant {
         rng: &mut impl CryptoRng,
     ) -> Result<(String, Grant), ApiKeyError> {
         check_name(name)?;
-        if let Some(prefix) = prefixes
-            .iter()
-            .find(|prefix| prefix.split_whitespace().count() != 1)
-        {
-            return Err(ApiKeyError::Prefix(prefix.clone()));
-        }
+        let prefixes = prefixes.iter().map(|text| prefixes::parse_argument(text));
+        let prefixes = prefixes.collect::<Result<_, _>>()?;
         let mut secret = Hash::default();
         rng.fill_bytes(&mut secret);
         let key = format!("{name}.{}", URL_SAFE_NO_PAD.encode(secret));
-        let (rights, prefixes) = (rights.iter().copied().collect(), prefixes.to_vec());
         let grant = Grant {
             name: name.into(),
-            rights,
+            rights: rights.iter().copied().collect(),
             prefixes,
             hash: hash(key.as_bytes()),
             expires_at: UptimeMs::NEVER,
@@ -201,7 +208,7 @@ impl fmt::Display for Grant {
         let rights: Vec<&str> = self.rights.iter().map(|right| right.name()).collect();
         write!(out, " {}", rights.join(","))?;
         for prefix in &self.prefixes {
-            write!(out, " {prefix}")?;
+            write!(out, " {}", prefixes::format(prefix))?;
         }
         Ok(())
     }
@@ -220,7 +227,7 @@ impl FromStr for Grant {
             .split(',')
             .map(Right::from_str)
             .collect::<Result<_, _>>()?;
-        let prefixes = prefixes.iter().map(ToString::to_string).collect();
+        let prefixes = prefixes::parse(prefixes)?;
         let hash = parse_hash(hash).ok_or(ApiKeyError::Hash)?;
         let grant = Grant {
             name: name.into(),
@@ -233,13 +240,13 @@ impl FromStr for Grant {
     }
 }
 
-/// Returns whether `text` looks like an API key. A user may pass a key by mistake where a file path
-/// is expected, and the error message must not reveal that key.
-#[must_use]
-pub fn looks_like_api_key(text: &str) -> bool {
-    let is_base64url = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    text.rsplit_once('.')
-        .is_some_and(|(_, secret)| secret.len() >= 40 && secret.bytes().all(is_base64url))
+/// Returns a word of the file for an error.
+fn quoted(word: &str) -> String {
+    if word.len() <= QUOTED_CHARS_MAX {
+        format!("{word:?}")
+    } else {
+        format!("of {} bytes", word.len())
+    }
 }
 
 fn parse_hash(text: &str) -> Option<Hash> {
@@ -254,9 +261,11 @@ fn parse_hash(text: &str) -> Option<Hash> {
 }
 
 fn check_name(name: &str) -> Result<(), ApiKeyError> {
-    NodeId::parse(name)
-        .map(drop)
-        .map_err(|_| ApiKeyError::Name(name.into()))
+    // A name is in the log, so a key must not pass for one.
+    if NodeId::parse(name).is_err() || looks_like_secret(name) {
+        return Err(ApiKeyError::Name(quoted(name)));
+    }
+    Ok(())
 }
 
 /// All API keys, indexed by hash. Lookups need not be constant-time, because their timing reveals
@@ -265,8 +274,8 @@ fn check_name(name: &str) -> Result<(), ApiKeyError> {
 pub struct ApiKeys(BTreeMap<Hash, Arc<Grant>>);
 
 impl ApiKeys {
-    /// Parses an API keys file, which has one key per line: `NAME HASH RIGHTS [PREFIX]…`. A client
-    /// can have several keys, so that it can rotate them.
+    /// Parses an API keys file, which has one key per line: `NAME HASH RIGHTS [PREFIX]… [# COMMENT]`. A
+    /// client can have several keys, so that it can rotate them.
     ///
     /// # Errors
     /// Returns an error for the first invalid line.

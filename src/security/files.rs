@@ -190,17 +190,17 @@ pub(super) fn read(path: &Path, access: Access) -> Result<String, FileError> {
         _ => {}
     }
 
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     file.take(BYTES_MAX + 1)
-        .read_to_string(&mut text)
+        .read_to_end(&mut bytes)
         .map_err(unreadable)?;
-    if text.len() as u64 > BYTES_MAX {
+    if bytes.len() as u64 > BYTES_MAX {
         return Err(FileError::contents(
             path,
             format!("file is larger than {BYTES_MAX} bytes"),
         ));
     }
-    Ok(text)
+    shoal_decode::text(&bytes).map_err(|error| FileError::contents(path, error))
 }
 
 /// Returns whether a mount is read-only. Permission checks are relaxed on read-only mounts, because

@@ -16,7 +16,7 @@ use super::signature::expand;
 
 const SECRET_BYTES: usize = 32;
 /// Prefix of every secret, so that operators and secret scanners can recognize it.
-const PREFIX: &str = "shoal-secret-";
+pub(super) const PREFIX: &str = "shoal-secret-";
 const SALT: &[u8] = b"shoal cluster secret 1";
 /// Maximum number of secrets in a keyring. Rotation needs only two, and each additional secret
 /// increases the risk of a leak.
@@ -31,7 +31,10 @@ pub struct Secret([u8; SECRET_BYTES]);
 pub enum SecretError {
     /// The given line is not a valid secret. The error message omits the line's text, because it
     /// might be a real secret with a typo.
-    #[error("line {0} is not a valid cluster secret; generate one with `shoal secret`")]
+    #[error(
+        "line {0} is not a valid cluster secret: expected only shoal-secret- and 43 characters, without quotes; \
+         copy it again, or for a new cluster generate one with `shoal secret`"
+    )]
     InvalidLine(usize),
     /// The input contains only blank lines and comments.
     #[error("no cluster secret found; generate one with `shoal secret`")]

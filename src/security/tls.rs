@@ -14,11 +14,11 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use shoal_decode::{explain_handshake, provider};
 use shoal_runtime::TcpStream;
 use shoal_types::UnixMs;
 use tokio::sync::watch;
@@ -136,7 +136,11 @@ impl Tls {
     /// Fails if the remote end does not speak TLS or presents a certificate from an untrusted CA.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<(Stream, Session)> {
         let state = self.state.load_full();
-        let stream = state.acceptor.accept(stream).await?;
+        let stream = state
+            .acceptor
+            .accept(stream)
+            .await
+            .map_err(explain_handshake)?;
         let session = Session::new(stream.get_ref().1, &state.chain, None)?;
         Ok((Stream::Tls(Box::new(stream.into())), session))
     }
@@ -156,7 +160,8 @@ impl Tls {
             .server_name
             .clone()
             .unwrap_or_else(|| ServerName::from(address.ip()));
-        let stream = state.connector.connect(name.clone(), stream).await?;
+        let connected = state.connector.connect(name.clone(), stream).await;
+        let stream = connected.map_err(explain_handshake)?;
         let session = Session::new(stream.get_ref().1, &state.chain, Some(name))?;
         Ok((Stream::Tls(Box::new(stream.into())), session))
     }
@@ -286,29 +291,14 @@ fn client_config(
     })
 }
 
-#[expect(deprecated, reason = "deny.toml says why shoal uses ring")]
-fn provider() -> Arc<rustls::crypto::CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
-}
-
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let text = files::read(path, Access::Public)?;
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    match certificates {
-        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(FileError::contents(
-            path,
-            "no certificate found; expected PEM format",
-        )),
-        Err(error) => Err(FileError::contents(path, error)),
-    }
+    shoal_decode::certificates(&text).map_err(|error| FileError::contents(path, error))
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     let text = files::read(path, Access::Private)?;
-    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| {
-        FileError::contents(path, format!("no private key found in PEM format: {error}"))
-    })
+    shoal_decode::private_key(&text).map_err(|error| FileError::contents(path, error))
 }
 
 /// Builds a verifier for peer certificates from the CA file at `path`.

@@ -172,10 +172,14 @@ impl FromStr for LogFilter {
     /// Parses a filter. The `Targets` parser is not used because it is too lenient: it accepts any
     /// text as a module name, and an empty string as a level.
     fn from_str(text: &str) -> Result<LogFilter, LogFilterError> {
-        let level = |text: &str| {
-            text.parse::<LevelFilter>()
-                .ok()
-                .filter(|_| !text.is_empty())
+        let level = |text: &str| match &*text.trim().to_ascii_lowercase() {
+            "off" | "none" | "nothing" => Some(LevelFilter::OFF),
+            "error" | "err" => Some(LevelFilter::ERROR),
+            "warn" | "warning" => Some(LevelFilter::WARN),
+            "info" | "notice" => Some(LevelFilter::INFO),
+            "debug" | "verbose" => Some(LevelFilter::DEBUG),
+            "trace" => Some(LevelFilter::TRACE),
+            _ => None,
         };
         let is_module = |text: &str| {
             !text.is_empty()
@@ -184,9 +188,12 @@ impl FromStr for LogFilter {
                     .all(|c| c.is_ascii_alphanumeric() || "_-:".contains(c))
         };
 
-        let mut filter = Targets::new();
+        // A filter that names only modules must not hide the errors of all others.
+        let mut filter = Targets::new().with_default(LevelFilter::INFO);
         for part in text.split(',').map(str::trim) {
-            let (module, module_level) = part.split_once('=').unwrap_or((part, "trace"));
+            // Any other bare word is a misspelled level.
+            let implied = if part.contains("::") { "trace" } else { "" };
+            let (module, module_level) = part.split_once('=').unwrap_or((part, implied));
             filter = match (level(part), level(module_level)) {
                 (Some(all), _) => filter.with_default(all),
                 (None, Some(level)) if is_module(module) => {
@@ -333,6 +340,19 @@ mod tests {
                     "{module} {level}"
                 );
             }
+        }
+
+        for (text, level) in [
+            ("warning", LevelFilter::WARN),
+            ("Notice", LevelFilter::INFO),
+            ("verbose", LevelFilter::DEBUG),
+            ("shoal::gossip=debug", LevelFilter::INFO),
+        ] {
+            let filter: LogFilter = text.parse().unwrap();
+            assert_eq!(filter.0.default_level(), Some(level), "{text}");
+        }
+        for text in ["inof", "info,gossip", "1", ""] {
+            assert!(text.parse::<LogFilter>().is_err(), "{text}");
         }
 
         let off: LogFilter = "off".parse().unwrap();

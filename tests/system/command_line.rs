@@ -44,7 +44,7 @@ fn invalid_flag_error_shows_the_accepted_format() {
             "0.0.0.0:8001",
             "specify a concrete address and port",
         ),
-        ("--join", "nowhere", "host:port"),
+        ("--join", "no/where", "host:port"),
         ("--id", "a b", "letters, digits"),
         ("--cluster", "two words", "1-64"),
         ("--copies", "0", "1 to 8"),

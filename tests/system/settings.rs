@@ -6,7 +6,7 @@ use crate::node::Node;
 use crate::process::{Process, WAIT_TIMEOUT, poll, run};
 
 /// Runs `shoal config` with these environment variables and returns its output.
-fn config(variables: &[(&str, &str)], flags: &[&str]) -> String {
+pub(crate) fn config(variables: &[(&str, &str)], flags: &[&str]) -> String {
     let mut process = Process::spawn_with(variables, [&["config"], flags].concat());
     let status = process.wait(WAIT_TIMEOUT);
     assert!(status.success(), "{}", process.log().text());
@@ -14,7 +14,7 @@ fn config(variables: &[(&str, &str)], flags: &[&str]) -> String {
 }
 
 /// Returns a setting's value and source from the output of `shoal config`.
-fn setting<'a>(text: &'a str, key: &str) -> (&'a str, &'a str) {
+pub(crate) fn setting<'a>(text: &'a str, key: &str) -> (&'a str, &'a str) {
     let line = text
         .lines()
         .find_map(|line| line.strip_prefix(key)?.strip_prefix(" = "));

@@ -9,6 +9,10 @@ fn sizes_have_units_and_bounds() {
         ("512Mi", Some(512 << 20)),
         ("1 TiB", Some(1 << 40)),
         ("500MB", Some(500_000_000)),
+        ("1.5GiB", Some(3 << 29)),
+        ("1gib", Some(1 << 30)),
+        ("2gb", Some(2_000_000_000)),
+        ("1,5GiB", None),
         ("10K", None),
         ("-1", None),
         ("18446744073709551615GiB", None),
@@ -33,6 +37,25 @@ fn sizes_have_units_and_bounds() {
             .to_string(),
         "must be at least 10B"
     );
+}
+
+#[test]
+fn durations_need_a_unit_unless_they_are_zero() {
+    type Any = Span<0, 3_600_000>;
+    for (text, ms) in [
+        ("500ms", Some(500)),
+        ("10 s", Some(10_000)),
+        ("1m30s", Some(90_000)),
+        ("1.5s", Some(1500)),
+        ("5M", Some(300_000)),
+        ("0", Some(0)),
+        ("3", None),
+        ("-1s", None),
+        ("1d", None),
+    ] {
+        let parsed = text.parse::<Any>().ok().map(Any::duration);
+        assert_eq!(parsed, ms.map(Duration::from_millis), "{text}");
+    }
 }
 
 #[test]
@@ -74,7 +97,7 @@ fn file_values_use_flag_syntax() {
     let span = serde_json::from_str::<Span<0, 1000>>("\"2s\"").unwrap_err();
     assert!(
         span.to_string()
-            .starts_with("must be an integer with a unit (ms, s, m or h)"),
+            .starts_with("must be a number with a unit (ms, s, m or h)"),
         "{span}"
     );
 }

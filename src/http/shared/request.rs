@@ -193,6 +193,8 @@ pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let invalid =
         |reason| ApiError::invalid(format!("invalid JSON body (expected {expected}): {reason}"));
+    // RFC 8259 lets a parser ignore a byte order mark.
+    let body = body.trim_prefix("\u{feff}".as_bytes());
     // Reject a JSON array explicitly. Otherwise, serde would accept it and assign its elements to
     // the struct's fields in order.
     if body.trim_ascii_start().starts_with(b"[") {
