@@ -17,8 +17,7 @@ pub(crate) struct Invalidations {
 impl Invalidations {
     /// Whether they would be the same for `other`.
     pub(crate) fn are_for(&self, other: &Principal) -> bool {
-        let own = &self.principal;
-        own.key_name() == other.key_name() && own.prefixes() == other.prefixes()
+        self.principal.reads_like(other)
     }
 }
 

@@ -221,6 +221,14 @@ impl Principal {
         }
     }
 
+    /// Whether both have one name, and may read the same keys. The name alone says nothing about
+    /// rights, because several API keys can share it.
+    pub(crate) fn reads_like(&self, other: &Principal) -> bool {
+        self.key_name() == other.key_name()
+            && self.prefixes() == other.prefixes()
+            && self.check_any(Right::Read).is_ok() == other.check_any(Right::Read).is_ok()
+    }
+
     /// Whether a client may give `name` beside this API key: the key's own name, or none, for which
     /// Redis clients send `default`.
     pub(crate) fn has_username(&self, name: &[u8]) -> bool {

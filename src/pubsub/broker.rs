@@ -48,8 +48,7 @@ const BACKLOG_SLICE: Duration = Duration::from_millis(1);
 pub(crate) struct Broker(Arc<Mutex<State>>);
 
 struct State {
-    /// By the name of the tenant.
-    audiences: BTreeMap<String, Audience>,
+    audiences: BTreeMap<Reader, Audience>,
     /// The next number that is expected of each node ID and boot ID.
     expected: LruCache<(NodeId, u64), u64>,
     last_id: u64,
@@ -59,13 +58,16 @@ struct State {
     metrics: Arc<Metrics>,
 }
 
-/// The subscribers of one tenant.
+/// The name of a tenant, and the prefixes of an API key. Keys of one name can differ in those.
+type Reader = (String, Vec<String>);
+
+/// The subscribers of one tenant that may read the same names.
 struct Audience {
     /// For messages.
     ledger: Ledger,
     subscription_ledger: Ledger,
     all: BTreeMap<u64, Arc<Mutex<Inbox>>>,
-    /// The prefixes of the names that the tenant may read. Empty for all names.
+    /// The prefixes of the names that they may read. Empty for all names.
     prefixes: Vec<String>,
     /// The subscribers of each name, indexed by [`Namespace`].
     topics: [BTreeMap<Name, Ids>; 3],
@@ -139,7 +141,7 @@ struct Stored {
 /// One client's subscriptions, which end when it is dropped.
 pub(crate) struct Subscriber {
     broker: Broker,
-    tenant: String,
+    reader: Reader,
     id: u64,
     inbox: Arc<Mutex<Inbox>>,
     /// Indexed by [`Namespace`].
@@ -173,8 +175,8 @@ impl Broker {
         })))
     }
 
-    /// Adds a subscriber without subscriptions. `accounts` and `prefixes` are those of its `tenant`.
-    /// If those change, the tenant's earlier subscribers must be closed.
+    /// Adds a subscriber without subscriptions. `accounts` are those of its `tenant`, and `prefixes`
+    /// those of its API key.
     pub(crate) fn connect(
         &self,
         tenant: &str,
@@ -189,19 +191,19 @@ impl Broker {
             ledger: Ledger::new(&accounts.messages),
             subscription_ledger: Ledger::new(&accounts.subscriptions),
             all: BTreeMap::new(),
-            prefixes: Vec::new(),
+            prefixes: prefixes.to_vec(),
             topics: Default::default(),
             patterns: Patterns::default(),
             backlog: VecDeque::new(),
         };
-        let audience = state.audiences.entry(tenant.into()).or_insert(empty);
+        let reader = (tenant.to_owned(), prefixes.to_vec());
+        let audience = state.audiences.entry(reader.clone()).or_insert(empty);
         audience.all.insert(id, inbox.clone());
-        audience.prefixes = prefixes.to_vec();
         let ledger = audience.subscription_ledger.clone();
 
         Subscriber {
             broker: self.clone(),
-            tenant: tenant.into(),
+            reader,
             id,
             inbox,
             names: Default::default(),
@@ -315,13 +317,13 @@ impl Broker {
     }
 
     /// The number of names that have subscribers, counted once for each tenant, or only for
-    /// `tenant`.
-    pub(crate) fn len(&self, namespace: Namespace, tenant: Option<&str>) -> usize {
+    /// the API keys with this name and these prefixes.
+    pub(crate) fn len(&self, namespace: Namespace, only: Option<(&str, &[String])>) -> usize {
         let state = self.0.lock();
         let audiences = state
             .audiences
             .iter()
-            .filter(|(name, _)| tenant.is_none_or(|tenant| tenant == *name));
+            .filter(|((name, prefixes), _)| only.is_none_or(|only| only == (name, prefixes)));
         audiences
             .map(|(_, audience)| audience.topics[namespace as usize].len())
             .sum()
@@ -747,7 +749,7 @@ impl Subscriber {
             topics, patterns, ..
         } = state
             .audiences
-            .get_mut(&self.tenant)
+            .get_mut(&self.reader)
             .expect("a subscriber should have an audience");
         let topics = &mut topics[namespace as usize];
 
@@ -799,7 +801,7 @@ impl Subscriber {
             return;
         };
         self.ledger.release(subscription_bytes(namespace, &name));
-        if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant)
+        if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.reader)
             && let Some(ids) = audience.topics[namespace as usize].get_mut(&name)
             && let Ok(index) = ids.binary_search(&self.id)
         {
@@ -867,7 +869,7 @@ impl Drop for Subscriber {
                 self.unsubscribe(namespace, &name);
             }
         }
-        if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.tenant) {
+        if let Some(audience) = self.broker.0.lock().audiences.get_mut(&self.reader) {
             audience.all.remove(&self.id);
         }
     }

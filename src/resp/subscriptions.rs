@@ -251,8 +251,8 @@ impl Subscriptions {
         )
     }
 
-    /// Whether the subscriptions belong to the API key of `requester`.
+    /// Whether the subscriptions belong to an API key with the name and the rights of `requester`.
     pub(super) fn belongs_to(&self, requester: &Requester) -> bool {
-        self.requester.tenant_name() == requester.tenant_name()
+        self.requester.principal.reads_like(&requester.principal)
     }
 }

@@ -58,10 +58,11 @@ pub(super) fn info(call: &mut Call<'_, '_>) -> Planned {
     }
     if statistics::sees_statistics(principal) {
         // A key with prefixes counts only its own channels and scripts.
-        let tenant = principal
+        let own = principal
             .key_name()
-            .filter(|_| !principal.prefixes().is_empty());
-        sections.extend(node_sections(call.session.shared, tenant));
+            .map(|name| (name, principal.prefixes()));
+        let only = own.filter(|(_, prefixes)| !prefixes.is_empty());
+        sections.extend(node_sections(call.session.shared, only));
     }
 
     let sees_all_clients = statistics::sees_all_clients(principal);
@@ -157,7 +158,7 @@ fn run_id(call: &Call<'_, '_>) -> String {
     }
 }
 
-fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
+fn node_sections(shared: &Shared, only: Option<(&str, &[String])>) -> [Section; 4] {
     let (node, metrics, usage) = (
         &shared.edge.node,
         &shared.edge.node.metrics,
@@ -194,7 +195,7 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
     let memory = format!(
         "{sizes} maxmemory_policy:{} mem_fragmentation_ratio:{fragmentation:.2} number_of_cached_scripts:{}",
         node.eviction_policy(),
-        node.scripts.cache().len(tenant)
+        node.scripts.cache().len(only.map(|(tenant, _)| tenant))
     );
 
     node.replicas.record_statistics();
@@ -231,9 +232,9 @@ fn node_sections(shared: &Shared, tenant: Option<&str>) -> [Section; 4] {
         metrics.evictions.get(),
         metrics.commands.hits(),
         metrics.commands.misses(),
-        node.pubsub.broker().len(Namespace::Channel, tenant),
-        node.pubsub.broker().len(Namespace::Pattern, tenant),
-        node.pubsub.broker().len(Namespace::Sharded, tenant),
+        node.pubsub.broker().len(Namespace::Channel, only),
+        node.pubsub.broker().len(Namespace::Pattern, only),
+        node.pubsub.broker().len(Namespace::Sharded, only),
         statistics::errors(&metrics.commands).values().sum::<u64>(),
     );
 

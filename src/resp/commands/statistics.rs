@@ -19,11 +19,13 @@ pub(super) fn slowlog(call: &mut Call<'_, '_>) -> Planned {
     let edge = &call.session.shared.edge;
     let own = &call.session.tenant().slow_log;
     let is_operator = call.session.is_operator();
+    let principal = &call.session.requester()?.principal;
     let visible = || {
         if is_operator {
             edge.slow_commands()
         } else {
-            own.lock().iter().cloned().collect()
+            let own = own.lock();
+            own.iter().map(|entry| readable(entry, principal)).collect()
         }
     };
     let newest = |count| Reply::Array(visible().iter().take(count).map(describe).collect());
@@ -49,6 +51,22 @@ pub(super) fn slowlog(call: &mut Call<'_, '_>) -> Planned {
         }
         _ => return Err(call.unknown_subcommand()),
     })
+}
+
+/// Returns an entry without the names that `principal` may not read. It can be that of another API
+/// key with the same name.
+fn readable(entry: &SlowCommand, principal: &Principal) -> SlowCommand {
+    let mut entry = entry.clone();
+    if principal.check_name(Right::Read, &entry.key).is_err() {
+        entry.key = Box::default();
+    }
+    // The subject of a script is its hash.
+    if !entry.command.starts_with("eval")
+        && principal.check_name(Right::Read, &entry.subject).is_err()
+    {
+        entry.subject = Box::default();
+    }
+    entry
 }
 
 fn describe(entry: &SlowCommand) -> Reply {
