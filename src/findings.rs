@@ -46,6 +46,7 @@ pub(crate) fn examine(
     findings.extend(find_problems(nodes, now_ms));
     findings.extend(queue_settings(nodes));
     findings.extend(nodes.iter().flat_map(restore));
+    findings.extend(nodes.iter().filter_map(kept_files));
 
     let note = |text| finding(Note, ("note", ""), text, "");
     findings.extend(notes(nodes).into_iter().map(note));
@@ -129,13 +130,21 @@ fn restore(node: &Diagnosis) -> Vec<Finding> {
     if let Some(error) = &report.error {
         let unread = report.discarded_slots.get("unread");
         let part = unread.map(|slots| format!(" in {}", wording::count(*slots, "slot")));
-        findings.push(warning(
-            format!(
-                "{name} could not read its saved file{}: {error}",
-                part.unwrap_or_default()
+        let problem = format!(
+            "{name} could not read its saved file{}: {error}",
+            part.unwrap_or_default()
+        );
+        findings.push(match &report.kept_as {
+            Some(file) if node.kept_files.contains(file) => {
+                let remedy = format!("correct the cause, and put back {file}, which is that file");
+                finding(Critical, ("not_restored", name), problem, &remedy)
+            }
+            Some(_) => warning(problem, "correct the cause before the next start"),
+            None => warning(
+                problem,
+                "check the disk's free space, and that the grace period is long enough to save",
             ),
-            "check the disk's free space, and that the grace period is long enough to save",
-        ));
+        });
     }
 
     for (reason, slots) in &report.discarded_slots {
@@ -162,6 +171,28 @@ fn restore(node: &Diagnosis) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+/// Says how to put back the files that a start could not use.
+fn kept_files(node: &Diagnosis) -> Option<Finding> {
+    let oldest = node.kept_files.first()?;
+    let problem = format!(
+        "{} keeps {} that it could not use in --data-dir: {}",
+        node.node_id,
+        wording::count(node.kept_files.len() as u64, "saved file"),
+        node.kept_files.join(", ")
+    );
+    let remedy = format!(
+        "if keys are missing, and you want those in place of the present ones, stop all nodes, run `mv {oldest} replicas` in that directory \
+         and likewise at each node that keeps a file, and start all with the settings that saved them; otherwise delete the files, \
+         which take the room of the next save"
+    );
+    Some(finding(
+        Warning,
+        ("not_restored", &node.node_id),
+        problem,
+        &remedy,
+    ))
 }
 
 /// Returns what is worth knowing, but is normal in development, passes by itself, or may have

@@ -15,11 +15,16 @@ use super::settings::Settings;
 use super::systemd;
 use crate::config::{Config, MemoryFlags, MemoryLimits, NodeArgs};
 use crate::membership::Stop;
+use crate::node::Node;
 use crate::runtime::{AvailableMemory, NodeClock, Threads, critical, open_files_max};
 use crate::security::{OpenTo, Security};
 use crate::server;
 use crate::store::Heap;
 use crate::telemetry::{self, Logs, Traces};
+
+/// Signals within this time are one request to stop. `timeout` and systemd send theirs both to a
+/// process and to its group, and a wrapper forwards them too.
+const REPEATED_SIGNAL_TIME: Duration = Duration::from_secs(1);
 
 pub(super) fn run(
     args: &NodeArgs,
@@ -85,6 +90,7 @@ async fn serve(
         started.abort().await;
         return fail(&reason);
     }
+    let node = started.node().clone();
     tokio::select! {
         saved = started.shutdown() => match saved {
             Ok(()) => ExitCode::SUCCESS,
@@ -93,11 +99,22 @@ async fn serve(
                 ExitCode::FAILURE
             }
         },
-        // A second signal aborts the graceful shutdown.
-        () = stop_signal() => {
-            telemetry::log_fatal("second signal received; exiting before the handoff or the save has ended");
+        () = until_aborted(&node) => {
+            telemetry::log_fatal("second signal received; exiting before the handoff has ended");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Waits for a further signal that ends a graceful shutdown. A node that saves never ends that way:
+/// it only skips what comes before the save.
+async fn until_aborted(node: &Node) {
+    sleep(REPEATED_SIGNAL_TIME).await;
+    stop_signal().await;
+    if node.restart.will_save() {
+        warn!("second signal received; saving without further delay or handoff");
+        node.moves.hurry();
+        std::future::pending::<()>().await;
     }
 }
 

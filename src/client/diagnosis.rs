@@ -87,6 +87,8 @@ pub struct Diagnosis {
     pub losses: Vec<Loss>,
     /// What has become of the file in `--data-dir` at the node's start. `None` if it had none.
     pub restore: Option<RestoreReport>,
+    /// The files in the node's data directory that a start could not use, the oldest first.
+    pub kept_files: Vec<String>,
     /// The number of members in the node's ring.
     pub ring_members: usize,
     /// The fingerprint (hash) of the node's ring. Nodes with the same ring report the same
@@ -171,6 +173,8 @@ pub struct RestoreReport {
     pub discarded_slots: BTreeMap<String, u64>,
     /// Why the file was not read to its end.
     pub error: Option<String>,
+    /// The new name of the file, if it was kept because another start could restore more.
+    pub kept_as: Option<String>,
     /// The time since, in milliseconds.
     pub age_ms: u64,
 }

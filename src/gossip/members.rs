@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use shoal_types::{NodeId, UptimeMs, Zone};
+use shoal_types::{NodeId, UnixMs, UptimeMs, Zone};
 
 use crate::Identity;
 
@@ -52,6 +52,14 @@ pub struct Member {
     pub status: Status,
     /// When the member's status last changed, in milliseconds since the local node started.
     pub since: UptimeMs,
+}
+
+impl Member {
+    /// Returns when the member's process started, by its own clock.
+    #[must_use]
+    pub fn started_at(&self) -> UnixMs {
+        UnixMs(self.boot_id >> 16)
+    }
 }
 
 /// A member that the failure detector considers alive or suspect.

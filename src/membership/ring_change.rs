@@ -180,6 +180,13 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         stop_together(peers.chain(departed).chain([own]))
     }
 
+    /// Returns whether each live peer has said that it is stopping.
+    pub(crate) fn are_peers_stopping(&self) -> bool {
+        let members = self.members();
+        let mut peers = members.live().filter(|member| member.node_id != self.id);
+        peers.all(|peer| self.health.contact(&peer.node_id).readiness == Some(Readiness::Stopping))
+    }
+
     /// Returns the stage of a peer according to its heartbeats, which also arrive if the gossip about
     /// its leave is lost.
     fn stage_of(&self, peer: &NodeId) -> Stage {

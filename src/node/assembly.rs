@@ -315,7 +315,10 @@ impl Node {
         let node = self.clone();
         tasks.spawn(task(critical("start", async move {
             node.restart.start().await;
-            node.scripts.copy_after_join().await;
+            tokio::join!(
+                node.scripts.copy_after_join(),
+                node.restart.follow_kept_files()
+            );
         })));
     }
 

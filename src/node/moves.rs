@@ -4,6 +4,8 @@
 //! Invariant: nothing here moves a slot. The protocol does that by itself.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,6 +40,8 @@ pub struct Moves {
     clock: NodeClock,
     moving_since: Mutex<Option<Instant>>,
     last: Mutex<Option<(UptimeMs, Duration)>>,
+    /// See [`Moves::hurry`].
+    is_hurried: AtomicBool,
 }
 
 /// What has moved since some point in time.
@@ -64,6 +68,7 @@ impl Moves {
             clock,
             moving_since: Mutex::default(),
             last: Mutex::default(),
+            is_hurried: false.into(),
         }
     }
 
@@ -131,12 +136,23 @@ impl Moves {
         }
     }
 
-    /// Waits until all members are stopping, and one has left the ring.
-    pub async fn until_cluster_stops(&self) {
+    /// Ends the waits of a shutdown: the stop delay and the handoff.
+    pub fn hurry(&self) {
+        self.is_hurried.store(true, Relaxed);
+    }
+
+    /// Waits until the stop delay is of no use, because no member remains for clients to move to. A
+    /// node without peers still serves through it, unless that puts its save at risk.
+    pub async fn until_cluster_stops(&self, will_save: bool) {
         let mut view = self.membership.watch_view();
-        while !self.is_last() {
-            // This cannot fail, because `self` keeps the sender alive.
-            let _ = view.changed().await;
+        let is_over = || {
+            let is_alone = self.membership.members().live().count() <= 1;
+            self.is_last()
+                || self.is_hurried.load(Relaxed)
+                || self.membership.are_peers_stopping() && (will_save || !is_alone)
+        };
+        while !is_over() {
+            let _ = tokio::time::timeout(POLL_PERIOD, view.changed()).await;
         }
     }
 
@@ -172,7 +188,7 @@ impl Moves {
                 self.replicas.resign();
                 has_resigned = true;
             }
-            if waited >= timeout && !keeps_keys {
+            if waited >= timeout && !keeps_keys || self.is_hurried.load(Relaxed) {
                 return false;
             }
             // Also if some slots still move, because the service manager is about to kill the node.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no call blocks a worker, so a disk that hangs stops only the task that waits for it.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, DirBuilder, DirEntry, File, TryLockError};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -30,6 +30,12 @@ pub trait Disk: Send + Sync {
 
     /// Makes a file absent, also after a loss of power.
     fn remove(&self, file: &str) -> DiskCall<()>;
+
+    /// Gives a file another name, also after a loss of power.
+    fn rename(&self, file: &str, name: &str) -> DiskCall<()>;
+
+    /// Returns the names of the files.
+    fn list(&self) -> DiskCall<Vec<String>>;
 }
 
 /// A real directory. It stays locked until this is dropped, and all calls have ended.
@@ -119,6 +125,21 @@ impl Disk for Directory {
             }
             spawn_blocking(move || drop(open));
             Ok(())
+        })
+    }
+
+    fn rename(&self, file: &str, name: &str) -> DiskCall<()> {
+        let new = self.path.join(name);
+        self.call(file, |path, directory| {
+            fs::rename(path, new)?;
+            directory.sync_all()
+        })
+    }
+
+    fn list(&self) -> DiskCall<Vec<String>> {
+        self.call("", |path, _| {
+            let name = |entry: io::Result<DirEntry>| Ok(entry?.file_name().display().to_string());
+            fs::read_dir(path)?.map(name).collect()
         })
     }
 }

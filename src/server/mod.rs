@@ -473,8 +473,8 @@ impl Server {
                 seconds = self.stop_delay.as_secs(),
                 "delaying shutdown so that load balancers can remove this node"
             );
-            // The delay serves no client once the whole cluster stops.
-            let _ = tokio::time::timeout(self.stop_delay, node.moves.until_cluster_stops()).await;
+            let cluster_stops = node.moves.until_cluster_stops(node.restart.will_save());
+            let _ = tokio::time::timeout(self.stop_delay, cluster_stops).await;
         }
 
         node.restart.finish_start().await;

@@ -53,6 +53,7 @@ mod replication;
 mod request_cost;
 mod restart;
 mod rmw;
+mod saved_files;
 mod scripts;
 mod sdk;
 mod secret;

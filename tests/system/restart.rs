@@ -444,7 +444,7 @@ fn bad_file_costs_slots_but_never_the_start_or_a_value() {
     let value = "v".repeat(FILLER_BYTES);
     let mut saving = Saving::start(1, &[]);
     let file = saving.file(1);
-    let mut kept_after = |damage: &dyn Fn(Vec<u8>) -> Vec<u8>| {
+    let mut kept_after = |remedy: &str, damage: &dyn Fn(Vec<u8>) -> Vec<u8>| {
         saving.client(1).set_all(&sessions, &value);
         saving.stop(&[1]);
         fs::write(&file, damage(fs::read(&file).unwrap())).unwrap();
@@ -457,13 +457,13 @@ fn bad_file_costs_slots_but_never_the_start_or_a_value() {
         assert!(finds(
             saving.addresses[0],
             "could not read its saved file",
-            "disk"
+            remedy
         ));
         values.len()
     };
 
-    let truncated = kept_after(&|file| file[..file.len() * 2 / 3].into());
-    let flipped = kept_after(&|mut file| {
+    let truncated = kept_after("disk", &|file| file[..file.len() * 2 / 3].into());
+    let flipped = kept_after("disk", &|mut file| {
         let offset = file.len() * 2 / 3;
         file[offset] ^= 1;
         file
@@ -471,14 +471,21 @@ fn bad_file_costs_slots_but_never_the_start_or_a_value() {
     for kept in [truncated, flipped] {
         assert!((500..1500).contains(&kept), "{kept}");
     }
-    assert_eq!(kept_after(&|_| b"not a file of shoal".into()), 0);
+    assert_eq!(
+        kept_after("put back", &|_| b"not a file of shoal".into()),
+        0
+    );
 
     let has_crashed_while_loading = |saved| {
         fs::write(file.with_file_name("loading"), "").unwrap();
         saved
     };
-    assert_eq!(kept_after(&has_crashed_while_loading), 0);
-    assert_eq!(fs::read_dir(file.parent().unwrap()).unwrap().count(), 0);
+    assert_eq!(kept_after("put back", &has_crashed_while_loading), 0);
+    // Only the two files of which nothing was used remain.
+    let files = fs::read_dir(file.parent().unwrap()).unwrap();
+    let is_kept = |name: String| name.starts_with("replicas.kept-");
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    assert_eq!(Vec::from_iter(names.map(is_kept)), [true; 2]);
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn view() -> Members {
         &Identity::new(
             id("me"),
             SocketAddr::from(([127, 0, 0, 1], 1)),
-            shoal_types::UnixMs(0),
+            UnixMs(0),
             1,
         ),
         Ms(0),

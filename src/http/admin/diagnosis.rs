@@ -121,6 +121,7 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "no_quorum": node.lifecycle().check_quorum().err().map(|error| error.to_string()),
         "losses": node.losses.recent(),
         "restore": node.restart.report(),
+        "kept_files": node.restart.kept_files(),
         "ring_members": node.ring().members().len(),
         "ring": node.ring().fingerprint(),
         "zones": node.ring().zone_count(),

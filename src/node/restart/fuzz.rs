@@ -110,4 +110,12 @@ impl Disk for OneFile {
         self.0.lock().clear();
         Box::pin(ready(Ok(())))
     }
+
+    fn rename(&self, file: &str, _: &str) -> DiskCall<()> {
+        self.remove(file)
+    }
+
+    fn list(&self) -> DiskCall<Vec<String>> {
+        Box::pin(ready(Ok(Vec::new())))
+    }
 }

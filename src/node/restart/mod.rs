@@ -1,12 +1,13 @@
 //! A warm restart: saves this node's replicas when it stops, loads them when it starts, and collects
 //! the offers of its peers. [`crate::replication::restart`] decides which replicas return.
 //!
-//! Invariant: the file is gone before this node votes, so a file proves that its node has not voted
-//! since it was saved.
+//! Invariant: the file is deleted or renamed before this node votes, so a file proves that its node
+//! has not voted since it was saved.
 
 mod file;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
+mod kept;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -23,18 +24,19 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use self::file::{ReadError, Reader, Salt, Summary, Writer};
+use self::kept::KeptFiles;
 pub use self::report::Report;
 use super::message::{Links, Reply, Request};
 use crate::gossip::{Member, Status};
 use crate::link::LinkError;
 use crate::membership::{Membership, SavedFile};
 use crate::replication::Instance;
-use crate::replication::restart::{Header, Offer, Restore, Roster};
-use crate::replication_driver::{Loaded, Replicas};
+use crate::replication::restart::{Header, Offer, Rejection, Restore, Roster};
+use crate::replication_driver::{Loaded, Replicas, Restored};
 use crate::runtime::{Disk, NodeClock};
 use crate::security::{Keyring, SharedKeyring};
 use crate::telemetry::Metrics;
-use crate::types::{Moment, NodeId, UptimeMs, is_injected};
+use crate::types::{Moment, NodeId, UnixMs, UptimeMs, is_injected};
 
 /// An empty file that exists while the node loads. If it is there at the start, loading has crashed
 /// the node, and would do so again.
@@ -64,6 +66,8 @@ pub struct Answer {
     instance: Instance,
     /// `None` if the node has no file.
     offer: Option<Arc<Offer>>,
+    /// Whether it keeps a file that an earlier start could not use.
+    has_kept_files: bool,
 }
 
 /// The warm restart of one node. Without a [`DataDir`], it only tells its peers so.
@@ -76,6 +80,7 @@ pub struct Restart {
     metrics: Arc<Metrics>,
     stage: Mutex<Stage>,
     roster: Mutex<Roster>,
+    kept: KeptFiles,
     /// Set once the replicas have joined, with what has become of the file, if there was one.
     report: SetOnce<Option<Report>>,
 }
@@ -89,6 +94,9 @@ enum Stage {
 
 struct Waiting {
     restore: Restore,
+    saved_at: UnixMs,
+    /// Whether this node or a peer keeps a file, which may belong with this one.
+    are_files_kept: bool,
     /// The number of replicas in the file.
     slots: usize,
     /// The number of those that are in the store, until loading has ended.
@@ -115,6 +123,7 @@ impl Restart {
         };
         let restart = Restart {
             roster: Mutex::new(Roster::default()),
+            kept: KeptFiles::default(),
             stage: Mutex::new(stage),
             report: SetOnce::new(),
             data_dir,
@@ -133,6 +142,11 @@ impl Restart {
         Some(self.report.get()?.as_ref()?.as_of(self.clock.uptime_ms()))
     }
 
+    /// Returns the names of the files in the data directory that a start could not use.
+    pub fn kept_files(&self) -> Vec<String> {
+        self.kept.names()
+    }
+
     /// Loads the file and waits for the peers, until the node is admitted. Then it restores what it
     /// may, and lets the replicas join.
     pub(super) async fn start(&self) {
@@ -142,9 +156,27 @@ impl Restart {
             return self.join(None);
         };
 
+        let disk = &*data_dir.disk;
+        self.kept.refresh(disk).await;
+
+        // Even a node that is admitted at once must know whether the file is its own.
+        let keyring = data_dir.keyring();
+        let opened =
+            within_timeout(Reader::open(disk, keyring.as_deref(), &data_dir.cluster)).await;
+        let (opened, mut error) = match opened {
+            Ok(opened) => (opened, None),
+            Err(error) => {
+                warn!(%error, slots = 0, "cannot load the saved replicas");
+                (None, Some(error))
+            }
+        };
+
         let mut loaded = Loaded::default();
-        let mut error = None;
-        let load = async { error = self.load(data_dir, &mut loaded).await.err() };
+        let load = async {
+            if let Err(failure) = self.load(disk, opened, &mut loaded).await {
+                error = Some(failure);
+            }
+        };
         tokio::select! {
             biased;
             () = lifecycle.until_admitted() => {}
@@ -154,25 +186,49 @@ impl Restart {
         // The last review drops the offers from before a stall.
         self.review();
         let stage = std::mem::replace(&mut *self.stage.lock(), Stage::NoFile);
-        if let Err(error) = self.consume(&*data_dir.disk).await {
-            let _ = self.report.set(None);
-            return lifecycle.fail(format!("--data-dir: cannot delete the saved file: {error}"));
-        }
+        let waiting = match stage {
+            Stage::Waiting(waiting) => Some(waiting),
+            Stage::Opening | Stage::NoFile => None,
+        };
+        let outcome = waiting
+            .as_ref()
+            .map(|waiting| loaded.outcome(&waiting.restore));
+
+        let is_kept = match waiting.as_ref().zip(outcome.as_ref()) {
+            Some((waiting, outcome)) => self.may_restore_more(waiting, outcome, error.as_ref()),
+            None => error.is_some(),
+        };
+        let kept_as = match self.consume(disk, is_kept).await {
+            Ok(kept_as) => kept_as,
+            Err(error) => {
+                let _ = self.report.set(None);
+                let reason = format!("--data-dir: cannot delete or rename the saved file: {error}");
+                return lifecycle.fail(reason);
+            }
+        };
+        self.kept.refresh(disk).await;
 
         let now = self.clock.uptime_ms();
-        let report = if let Stage::Waiting(waiting) = stage {
+        let mut report = if let Some((waiting, outcome)) = waiting.zip(outcome) {
             self.roster.lock().inherit(&waiting.restore, now);
-            let restored = loaded.outcome(&waiting.restore);
             loaded.restore(&self.replicas, &waiting.restore);
             let is_late = !waiting.restore.is_ready();
-            Some(Report::new(&restored, waiting.slots, is_late, error, now))
+            Some(Report::new(&outcome, waiting.slots, is_late, error, now))
         } else {
             error.map(|error| Report::unreadable(error, now))
         };
-        if let Some(report) = &report {
+        if let Some(report) = &mut report {
+            report.kept_as = kept_as;
             report.publish(&self.metrics);
         }
         self.join(report);
+    }
+
+    /// Keeps [`Restart::kept_files`] current, until none is left.
+    pub(super) async fn follow_kept_files(&self) {
+        if let Some(data_dir) = &self.data_dir {
+            self.kept.follow(&*data_dir.disk).await;
+        }
     }
 
     /// Waits until an admitted node has restored its replicas, which it must not give up halfway.
@@ -278,7 +334,11 @@ impl Restart {
             Stage::Waiting(waiting) => Some(waiting.restore.offer()),
         };
         let instance = self.replicas.me();
-        (!self.membership.lifecycle().is_admitted()).then_some(Answer { instance, offer })
+        (!self.membership.lifecycle().is_admitted()).then_some(Answer {
+            instance,
+            offer,
+            has_kept_files: !self.kept.names().is_empty(),
+        })
     }
 
     /// Puts a node on the roster.
@@ -301,14 +361,22 @@ impl Restart {
     }
 
     /// Reads as much of the file as it can.
-    async fn load(&self, data_dir: &DataDir, loaded: &mut Loaded) -> Result<(), ReadError> {
-        let result = self.read(data_dir, loaded).await;
+    async fn load(
+        &self,
+        disk: &dyn Disk,
+        opened: Option<(Reader<'_>, Summary)>,
+        loaded: &mut Loaded,
+    ) -> Result<(), ReadError> {
+        let result = match opened {
+            Some((reader, summary)) => self.read(disk, reader, summary, loaded).await,
+            None => Ok(()),
+        };
         if let Err(error) = &result {
             warn!(%error, slots = loaded.slots(), "cannot load the saved replicas");
         }
 
         // The marker may be there from an earlier crash too. If it stays, it costs only a warm start.
-        let _ = within_timeout(data_dir.disk.remove(LOADING_MARKER)).await;
+        let _ = within_timeout(disk.remove(LOADING_MARKER)).await;
         match &mut *self.stage.lock() {
             Stage::Waiting(waiting) => waiting.loading = None,
             stage => *stage = Stage::NoFile,
@@ -316,13 +384,13 @@ impl Restart {
         result
     }
 
-    async fn read(&self, data_dir: &DataDir, loaded: &mut Loaded) -> Result<(), ReadError> {
-        let disk = &*data_dir.disk;
-        let keyring = data_dir.keyring();
-        let opening = Reader::open(disk, keyring.as_deref(), &data_dir.cluster);
-        let Some((mut reader, summary)) = within_timeout(opening).await? else {
-            return Ok(());
-        };
+    async fn read(
+        &self,
+        disk: &dyn Disk,
+        mut reader: Reader<'_>,
+        summary: Summary,
+        loaded: &mut Loaded,
+    ) -> Result<(), ReadError> {
         let total = summary.slots;
         let started = self.clock.uptime_ms();
         let downtime_ms = self.clock.wall().0.checked_sub(summary.saved_at.0);
@@ -335,6 +403,8 @@ impl Restart {
         let me = self.membership.view().me.clone();
         *self.stage.lock() = Stage::Waiting(Box::new(Waiting {
             restore: Restore::new(self.replicas.config(), me, summary.header),
+            saved_at: summary.saved_at,
+            are_files_kept: !self.kept.names().is_empty(),
             slots: total,
             loading: Some(0),
             since: None,
@@ -379,12 +449,44 @@ impl Restart {
         Ok(())
     }
 
-    async fn consume(&self, disk: &dyn Disk) -> io::Result<()> {
+    /// Returns whether another start could get more out of the file: with more memory, all nodes, the
+    /// files that others keep, or a disk that works.
+    fn may_restore_more(
+        &self,
+        waiting: &Waiting,
+        outcome: &Restored,
+        error: Option<&ReadError>,
+    ) -> bool {
+        // In a rolling restart, a peer has been running since the save, and has the keys.
+        let members = self.membership.members();
+        let is_new = members
+            .peers()
+            .all(|peer| peer.started_at() > waiting.saved_at);
+        let has_missed_start = is_new && waiting.slots > 0 && !waiting.restore.is_ready();
+
+        let has = |rejection| outcome.rejected.contains(&rejection);
+        has_missed_start
+            || outcome.skipped > 0
+            || has(Rejection::MissingFiles)
+            || has(Rejection::OtherEpoch) && waiting.are_files_kept
+            // What follows a damaged part is lost for good.
+            || error.is_some_and(|error| !matches!(error, ReadError::Damaged))
+    }
+
+    /// Deletes the file, unless it `is_kept`. Then it returns its new name.
+    async fn consume(&self, disk: &dyn Disk, is_kept: bool) -> io::Result<Option<String>> {
         if is_injected("file-is-reused") {
-            return Ok(());
+            return Ok(None);
         }
-        within_timeout(disk.remove(file::NAME)).await?;
-        within_timeout(disk.remove(LOADING_MARKER)).await
+
+        let kept_as = if is_kept {
+            self.kept.keep(disk, self.clock.wall()).await?
+        } else {
+            within_timeout(disk.remove(file::NAME)).await?;
+            None
+        };
+        within_timeout(disk.remove(LOADING_MARKER)).await?;
+        Ok(kept_as)
     }
 
     /// Keeps membership up to date, and logs for which nodes this one waits.
@@ -472,13 +574,14 @@ impl Restart {
         let target = (&peer.node_id, peer.address);
         let deadline = Instant::now() + OFFER_TIMEOUT * self.membership.multiplier().timeouts();
         let reply = self.links.call(target, &Request::Offer, deadline).await;
-        if let Ok(Reply::Offer(Some(Answer { instance, offer }))) = reply
+        if let Ok(Reply::Offer(Some(answer))) = reply
             && let Stage::Waiting(waiting) = &mut *self.stage.lock()
             && waiting.resumed_at == asked_after
         {
+            waiting.are_files_kept |= answer.has_kept_files;
             waiting
                 .restore
-                .record(instance, peer.node_id.clone(), offer);
+                .record(answer.instance, peer.node_id.clone(), answer.offer);
         }
     }
 }

@@ -23,6 +23,8 @@ pub struct Report {
     discarded_slots: BTreeMap<&'static str, usize>,
     /// Why the file was not read to its end.
     error: Option<String>,
+    /// The new name of the file, if it was kept.
+    pub(super) kept_as: Option<String>,
     age_ms: u64,
     #[serde(skip)]
     at: UptimeMs,
@@ -58,6 +60,7 @@ impl Report {
             restored_slots: restored.restored,
             discarded_slots,
             error: error.map(|error| error.to_string()),
+            kept_as: None,
             age_ms: 0,
             at,
         }

@@ -134,6 +134,19 @@ impl Disk for SimulatedDisk {
         };
         self.call(|_| 0, remove)
     }
+
+    fn rename(&self, file: &str, name: &str) -> DiskCall<()> {
+        let rename = |state: &mut State| {
+            let file = state.files.remove(file).ok_or(ErrorKind::NotFound)?;
+            state.files.insert(name.into(), file);
+            Ok(())
+        };
+        self.call(|_| 0, rename)
+    }
+
+    fn list(&self) -> DiskCall<Vec<String>> {
+        self.call(|_| 0, |state| Ok(state.files.keys().cloned().collect()))
+    }
 }
 
 impl State {
