@@ -85,26 +85,34 @@ fn machine_bytes() -> usize {
 /// Inside a container, `groups` may list host paths that do not exist under `mount_point`. In that
 /// case, the container's limit is read from the root cgroup.
 fn cgroup_limit(groups: &str, mount_point: &Path) -> io::Result<Option<usize>> {
-    let files = groups.lines().filter_map(|line| {
-        let (_, rest) = line.split_once(':')?;
-        match rest.split_once(':')? {
-            ("", path) => Some(("", "memory.max", path)),
-            ("memory", path) => Some(("memory", "memory.limit_in_bytes", path)),
-            _ => None,
+    let mut limits = Vec::new();
+    for line in groups.lines() {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (Some(hierarchy), Some(path)) = (fields.next(), fields.next()) else {
+            continue;
+        };
+        // Above `memory.high`, the kernel throttles a process. In cgroup v1, only `memory.stat`
+        // shows the limit of a parent that is outside the container.
+        let files = match hierarchy {
+            "" => [("memory.max", ""), ("memory.high", "")],
+            "memory" => [
+                ("memory.limit_in_bytes", ""),
+                ("memory.stat", "hierarchical_memory_limit "),
+            ],
+            _ => continue,
+        };
+
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            for (file, field) in files {
+                let text = read_if_present(&mount_point.join(hierarchy).join(group).join(file))?;
+                // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is not a
+                // number. cgroup v1 reports a number larger than any machine's memory.
+                let values = text.lines().filter_map(|line| line.strip_prefix(field));
+                limits.extend(values.filter_map(|value| value.parse::<usize>().ok()));
+            }
         }
-    });
-    let texts = files.flat_map(|(hierarchy, file, path)| {
-        let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        groups
-            .map(move |group| read_if_present(&mount_point.join(hierarchy).join(group).join(file)))
-    });
-    // An unlimited cgroup needs no special case. cgroup v2 reports `max`, which is skipped because
-    // it is not a number. cgroup v1 reports a number larger than any machine's memory.
-    Ok(texts
-        .collect::<io::Result<Vec<_>>>()?
-        .iter()
-        .filter_map(|text| text.trim().parse().ok())
-        .min())
+    }
+    Ok(limits.into_iter().min())
 }
 
 /// Reads a file. One that does not exist, or that a sandbox hides, counts as empty.
@@ -153,6 +161,14 @@ mod tests {
             Some(500)
         );
         assert_eq!(limit("4:memory:/\n0::/pod\n"), Some(500));
+
+        write("pod/node/memory.high", "400\n");
+        assert_eq!(limit("0::/pod/node\n"), Some(400));
+        write(
+            "memory/memory.stat",
+            "cache 7\nhierarchical_memory_limit 200\n",
+        );
+        assert_eq!(limit("4:memory:/docker/of-the-host\n"), Some(200));
 
         fs::remove_dir_all(mount_point).unwrap();
     }

@@ -61,6 +61,7 @@ mod settings;
 mod shared;
 mod shutdown;
 mod statistics;
+mod systemd;
 mod timing;
 mod tls;
 mod traces;
