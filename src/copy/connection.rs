@@ -13,19 +13,30 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::reply::{REPLIES_BYTES_MAX, Replies};
-use crate::{Error, Options, Server};
+use crate::{Error, Options, Progress, Server};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The retries after `TRYAGAIN` or `LOADING` outlast a failover, or the start of a node.
-const RETRIES: usize = 10;
+/// The retries after `TRYAGAIN` outlast a failover.
+const RETRIES: u32 = 10;
+/// Those after `LOADING` or `BUSY` last for ten minutes: a server may load a large file, or run a slow
+/// script.
+const PATIENT_RETRIES: u32 = 1200;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A connection that waits for the other side is used this often. Redis can close an idle one after a
+/// second, and a new one could reach a server that has restarted.
+pub(crate) const KEEPALIVE_PERIOD: Duration = Duration::from_millis(400);
 const SCAN_COUNT: u64 = 1000;
 
 pub(crate) struct Connection<'a> {
     pub(crate) server: &'a Server,
     input: Input,
     output: Output,
-    database: u16,
+    progress: &'a dyn Progress,
+    database: u32,
+    /// Whether `SELECT` has an effect, once that is known.
+    has_databases: Option<bool>,
+    /// Whether the server has replied with `LOADING`, which can invalidate a cursor.
+    pub(crate) has_loaded: bool,
 }
 
 type Input = BufReader<Box<dyn AsyncRead + Unpin>>;
@@ -35,6 +46,7 @@ impl<'a> Connection<'a> {
     pub(crate) async fn open(
         server: &'a Server,
         options: &Options,
+        progress: &'a dyn Progress,
     ) -> Result<Connection<'a>, Error> {
         let tls = options.tls.as_ref().ok_or(Error::Usage(
             "rediss:// requires CA certificates (--tls-ca)",
@@ -49,7 +61,10 @@ impl<'a> Connection<'a> {
             server,
             input,
             output,
+            progress,
             database: 0,
+            has_databases: None,
+            has_loaded: false,
         };
 
         if !server.password.is_empty() {
@@ -69,22 +84,58 @@ impl<'a> Connection<'a> {
     }
 
     pub(crate) async fn select(&mut self, database: u16) -> Result<(), Error> {
-        if !self.try_select(database).await? {
+        if !self.try_select(database.into()).await? {
             return Err(self.refused(format!("database {database} does not exist")));
         }
         Ok(())
     }
 
     /// Returns `false` if the server does not have the database.
-    pub(crate) async fn try_select(&mut self, database: u16) -> Result<bool, Error> {
-        if database != self.database {
-            match self.send(cmd("SELECT").arg(database)).await? {
-                Value::ServerError(error) if error.code() == "ERR" => return Ok(false),
-                reply => self.parse::<()>(reply)?,
-            }
-            self.database = database;
+    pub(crate) async fn try_select(&mut self, database: u32) -> Result<bool, Error> {
+        if database == self.database {
+            return Ok(true);
         }
+        if !self.has_databases().await? {
+            return Ok(false);
+        }
+
+        match self.send(cmd("SELECT").arg(database)).await? {
+            Value::ServerError(error) if error.code() == "ERR" => return Ok(false),
+            Value::ServerError(error) if error.code() == "NOPERM" => {
+                return Err(self.refused(format!(
+                    "NOPERM the user may not select database {database}; allow that, or end the source URL in /0 to copy only database 0"
+                )));
+            }
+            reply => self.parse::<()>(reply)?,
+        }
+        self.database = database;
         Ok(true)
+    }
+
+    /// Kvrocks and some proxies accept any number, and stay in database 0.
+    async fn has_databases(&mut self) -> Result<bool, Error> {
+        if self.has_databases.is_none() {
+            let reply = self.send(cmd("SELECT").arg(i32::MAX)).await?;
+            self.has_databases = Some(reply != Value::Okay);
+        }
+        Ok(self.has_databases == Some(true))
+    }
+
+    /// Keeps the server from closing the connection. The reply may be an error.
+    pub(crate) async fn keep_alive(&mut self) -> Result<(), Error> {
+        let ping = cmd("PING").get_packed_command();
+        self.exchange(&ping, 1).await.map(drop)
+    }
+
+    /// Returns the databases that `INFO` says have keys, if the server reveals them.
+    pub(crate) async fn used_databases(&mut self) -> Result<Vec<u32>, Error> {
+        let reply = self.send(cmd("INFO").arg("keyspace")).await?;
+        let text: String = self.parse(reply).unwrap_or_default();
+        let lines = text.lines().filter(|line| !line.contains(":keys=0,"));
+        let numbers = lines.filter_map(|line| line.strip_prefix("db")?.split_once(":keys="));
+        Ok(numbers
+            .filter_map(|(number, _)| number.parse().ok())
+            .collect())
     }
 
     /// Returns a field of `INFO`, or `None` if the server does not reveal it.
@@ -137,21 +188,45 @@ impl<'a> Connection<'a> {
 
     /// Returns the reply, which may be an error.
     pub(crate) async fn send(&mut self, command: &Cmd) -> Result<Value, Error> {
-        let mut retries = 0..RETRIES;
+        let mut replies = self.repeat(&command.get_packed_command(), 1).await?;
+        Ok(replies.remove(0))
+    }
+
+    /// Like [`Connection::pipeline`], for commands that can be repeated.
+    pub(crate) async fn read_all(&mut self, commands: &Pipeline) -> Result<Vec<Value>, Error> {
+        self.repeat(&commands.get_packed_pipeline(), commands.len())
+            .await
+    }
+
+    /// Sends `count` commands again for as long as the server refuses one for a reason that passes.
+    async fn repeat(&mut self, commands: &[u8], count: usize) -> Result<Vec<Value>, Error> {
+        let mut retries = 0;
         loop {
-            match self
-                .exchange(&command.get_packed_command(), 1)
-                .await?
-                .remove(0)
-            {
-                Value::ServerError(error)
-                    if matches!(error.code(), "TRYAGAIN" | "LOADING")
-                        && retries.next().is_some() =>
-                {
-                    sleep(RETRY_DELAY).await;
-                }
-                reply => return Ok(reply),
+            let replies = self.exchange(commands, count).await?;
+            let has = |code| {
+                let mut replies = replies.iter();
+                replies
+                    .any(|reply| matches!(reply, Value::ServerError(error) if error.code() == code))
+            };
+            self.has_loaded |= has("LOADING");
+
+            let patient = ["LOADING", "BUSY"].into_iter().find(|code| has(code));
+            let retries_max = match patient {
+                Some(_) => PATIENT_RETRIES,
+                None if has("TRYAGAIN") => RETRIES,
+                None => 0,
+            };
+            if retries >= retries_max {
+                return Ok(replies);
             }
+            if let (Some(code), RETRIES) = (patient, retries) {
+                let server = self.server;
+                let warning =
+                    format!("{server} replies with {code}; waiting for up to ten minutes");
+                self.progress.warn(&warning);
+            }
+            retries += 1;
+            sleep(RETRY_DELAY).await;
         }
     }
 

@@ -15,7 +15,7 @@ const DEFAULT_PORT: u16 = 6379;
 
 /// One side of a copy.
 pub enum Endpoint {
-    /// `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`.
+    /// `redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]`, or the same with `valkey`.
     Server(Server),
     /// A path. If it has a colon, it starts with `.` or `/`, so that a mistyped URL does not become
     /// a file.
@@ -69,9 +69,9 @@ impl Server {
         let host = uri.host().filter(|host| !host.is_empty())?;
 
         Some(Server {
-            uses_tls: match uri.scheme_str()? {
-                "redis" => false,
-                "rediss" => true,
+            uses_tls: match &*uri.scheme_str()?.to_ascii_lowercase() {
+                "redis" | "valkey" => false,
+                "rediss" | "valkeys" => true,
                 _ => return None,
             },
             password: percent_decode_str(password).collect(),
@@ -107,6 +107,7 @@ mod tests {
             (&*short.to_string(), short.database, short.uses_tls),
             ("cache:6379", None, false)
         );
+        assert!(Server::parse("Valkeys://cache").unwrap().uses_tls);
         let long = Server::parse("rediss://app:a%2Fb:c@[::1]:8001/0").unwrap();
         assert_eq!(
             (&*long.to_string(), long.database, long.uses_tls),

@@ -23,6 +23,8 @@ use crate::reply::REPLIES_BYTES_MAX;
 use crate::{Error, Options, Outcome, Progress, Queue, Target};
 
 const HEADER: &[u8] = b"shoal keys 1\n";
+/// What the headers of all formats start with.
+const MAGIC: &[u8] = b"shoal keys ";
 const TRAILER_BYTES: u64 = 16;
 /// A record is smaller than the replies from which it was made.
 const RECORD_BYTES_MAX: u64 = 2 * REPLIES_BYTES_MAX;
@@ -183,18 +185,32 @@ fn may_follow(record: &Record, open: &mut Option<(Key, Kind)>) -> bool {
 
 /// Checks the header and the checksum. Returns the size of the records, and the number of keys.
 async fn verify(file: &mut File) -> io::Result<(u64, u64)> {
+    let invalid = |reason| Err(io::Error::new(ErrorKind::InvalidData, reason));
+    let metadata = file.metadata().await?;
+    if !metadata.is_file() {
+        return invalid(
+            "not a regular file; save the output of a pipe first, because it is verified before it is loaded",
+        );
+    }
+
     let mut buffer = Vec::with_capacity(BUFFER_BYTES);
     file.take(HEADER.len() as u64)
         .read_to_end(&mut buffer)
         .await?;
-    if buffer != HEADER {
-        return Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "not a file that `shoal copy` has written",
-        ));
+    match buffer.strip_prefix(MAGIC) {
+        _ if buffer == HEADER => {}
+        Some([b'1', b'\r']) => {
+            return invalid("its line ends were converted; transfer it as a binary file");
+        }
+        Some([b'2'..=b'9', ..] | [b'1', b'0'..=b'9']) => {
+            return invalid(
+                "the file has a later format; load it with the release that has written it",
+            );
+        }
+        _ => return invalid("not a file that `shoal copy` has written"),
     }
 
-    let file_bytes = file.metadata().await?.len();
+    let file_bytes = metadata.len();
     let record_bytes = file_bytes
         .checked_sub(HEADER.len() as u64 + TRAILER_BYTES)
         .ok_or_else(corrupt)?;

@@ -24,8 +24,9 @@ use std::time::Duration;
 use shoal_client::ClientTls;
 use shoal_types::glob;
 use tokio::sync::mpsc::{self, Receiver, Sender};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 
+use self::connection::{Connection, KEEPALIVE_PERIOD};
 pub use self::endpoint::{Endpoint, Server};
 pub use self::record::Key;
 use self::record::Record;
@@ -169,10 +170,23 @@ impl Queue {
         // The queue closes only if the target has failed, which also cancels the source.
         let _ = self.0.send(record).await;
     }
+
+    /// Like `send`, and keeps the source's connection open while the queue is full.
+    async fn send_from(&self, source: &mut Connection<'_>, record: Record) -> Result<(), Error> {
+        while timeout(KEEPALIVE_PERIOD, self.0.reserve()).await.is_err() {
+            source.keep_alive().await?;
+        }
+        self.send(record).await;
+        Ok(())
+    }
 }
 
 trait Target {
     async fn write(&mut self, record: Record) -> Result<(), Error>;
+    /// Called regularly while no record is due.
+    async fn keep_alive(&mut self) -> Result<(), Error> {
+        Ok(())
+    }
     /// Called only if the source was read to its end.
     async fn finish(self) -> Result<(), Error>;
 }
@@ -185,7 +199,7 @@ async fn transfer(
     options: &Options,
 ) -> Result<(), Error> {
     let write = async {
-        while let Some(record) = records.recv().await {
+        while let Some(record) = waiting(&mut target, records.recv()).await? {
             let Some(rate) = options.keys_per_second.map(NonZeroU32::get) else {
                 target.write(record).await?;
                 continue;
@@ -193,13 +207,24 @@ async fn transfer(
             for part in record.split(rate.div_ceil(WRITES_PER_SECOND) as usize) {
                 let next = Instant::now() + Duration::from_secs(part.entries().len() as u64) / rate;
                 target.write(part).await?;
-                sleep_until(next).await;
+                waiting(&mut target, sleep_until(next)).await?;
             }
         }
         Ok(())
     };
     tokio::try_join!(read, write)?;
     target.finish().await
+}
+
+/// Keeps the target's connection open until `wait` has ended.
+async fn waiting<T>(target: &mut impl Target, wait: impl Future<Output = T>) -> Result<T, Error> {
+    let mut wait = std::pin::pin!(wait);
+    loop {
+        match timeout(KEEPALIVE_PERIOD, &mut wait).await {
+            Ok(result) => return Ok(result),
+            Err(_) => target.keep_alive().await?,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl<'a> Restorer<'a> {
         options: &'a Options,
         progress: &'a dyn Progress,
     ) -> Result<Restorer<'a>, Error> {
-        let mut connection = Connection::open(server, options).await?;
+        let mut connection = Connection::open(server, options, progress).await?;
         if connection.is_cluster().await? {
             return Err(Error::Usage(
                 "the target must not be in cluster mode; for shoal, use its --listen port",
@@ -372,6 +372,10 @@ impl<'a> Restorer<'a> {
 }
 
 impl Target for Restorer<'_> {
+    async fn keep_alive(&mut self) -> Result<(), Error> {
+        self.connection.keep_alive().await
+    }
+
     async fn write(&mut self, record: Record) -> Result<(), Error> {
         match record {
             Record::Batch(entries) => self.write_batch(&entries).await,

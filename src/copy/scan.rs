@@ -31,7 +31,7 @@ const UNKNOWN_MEMBER_BYTES: u64 = 8 << 10;
 /// A value of up to this size, and with up to this many members, is read by one command.
 const WHOLE_BYTES_MAX: u64 = 8 << 20;
 const WHOLE_MEMBERS_MAX: u64 = 50_000;
-/// How often a larger value is read if it changes meanwhile.
+/// How often a larger value, or a database, is read if it changes meanwhile.
 const ATTEMPTS: usize = 3;
 /// The reply to `PTTL` for a missing key.
 const MISSING: i64 = -2;
@@ -61,7 +61,7 @@ impl<'a> Scanner<'a> {
         progress: &'a dyn Progress,
         queue: Queue,
     ) -> Result<Scanner<'a>, Error> {
-        let mut connection = Connection::open(server, options).await?;
+        let mut connection = Connection::open(server, options, progress).await?;
         if connection.is_cluster().await? {
             progress.warn(
                 "the source is in cluster mode and lists only its own keys; copy from each primary",
@@ -86,23 +86,9 @@ impl<'a> Scanner<'a> {
         let keys_before = total_keys(&databases);
         self.progress.start(keys_before);
 
-        for (database, _) in databases.into_iter().filter(|(_, keys)| *keys > 0) {
-            self.connection.select(database).await?;
-            let mut cursor = Some(0);
-            while let Some(position) = cursor {
-                let (next, mut names) = self.connection.scan(position, self.options).await?;
-                names.retain(|name| {
-                    self.options.selects(name) && !name.ends_with(TEMPORARY_SUFFIX.as_bytes())
-                });
-                self.read_keys(
-                    names
-                        .into_iter()
-                        .map(|name| Key { database, name })
-                        .collect(),
-                )
-                .await?;
-                cursor = next;
-            }
+        // Also those that seem to be empty, because the `DBSIZE` of Kvrocks is only a cached estimate.
+        for (database, _) in databases {
+            self.scan(database).await?;
         }
 
         // Only a warning, because no server says which of these has happened.
@@ -113,6 +99,31 @@ impl<'a> Scanner<'a> {
             ));
         }
         self.check_replication().await
+    }
+
+    /// Reads the keys of one database. It starts over if the server has loaded its data meanwhile, as
+    /// a replica does, because the cursor would then skip keys.
+    async fn scan(&mut self, database: u16) -> Result<(), Error> {
+        self.connection.select(database).await?;
+        for _ in 0..ATTEMPTS {
+            self.connection.has_loaded = false;
+            let mut cursor = Some(0);
+            while let Some(position) = cursor {
+                let (next, mut names) = self.connection.scan(position, self.options).await?;
+                names.retain(|name| {
+                    self.options.selects(name) && !name.ends_with(TEMPORARY_SUFFIX.as_bytes())
+                });
+                let keys = names.into_iter().map(|name| Key { database, name });
+                self.read_keys(keys.collect()).await?;
+                cursor = next;
+            }
+            if !self.connection.has_loaded {
+                return Ok(());
+            }
+        }
+        Err(self
+            .connection
+            .refused("the source keeps loading its data again, so keys may be missing"))
     }
 
     /// Fails if the server is a replica that may lack its primary's writes.
@@ -140,10 +151,21 @@ impl<'a> Scanner<'a> {
         self.connection.select(*numbers.start()).await?;
         let mut databases = Vec::new();
         for number in numbers {
-            if !self.connection.try_select(number).await? {
+            if !self.connection.try_select(number.into()).await? {
                 break;
             }
             databases.push((number, self.connection.query(&cmd("DBSIZE")).await?));
+        }
+
+        if self.connection.server.database.is_none()
+            && let used = self.connection.used_databases().await?
+            && let Some(number) = used
+                .iter()
+                .find(|number| **number as usize >= databases.len())
+        {
+            return Err(self.connection.refused(format!(
+                "database {number} has keys, but cannot be selected; end the source URL in /0 to copy only database 0"
+            )));
         }
         Ok(databases)
     }
@@ -156,7 +178,7 @@ impl<'a> Scanner<'a> {
                 .arg(&key.name)
                 .add_command(memory_usage(key));
         }
-        let replies = self.connection.pipeline(&commands).await?;
+        let replies = self.connection.read_all(&commands).await?;
 
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
@@ -193,7 +215,7 @@ impl<'a> Scanner<'a> {
         }
 
         let sent_ms = now_ms();
-        let replies = self.connection.pipeline(&commands).await?;
+        let replies = self.connection.read_all(&commands).await?;
 
         let mut entries = Vec::with_capacity(keys.len());
         for ((key, kind), (value, ttl)) in keys.into_iter().zip(pairs(replies)) {
@@ -214,8 +236,7 @@ impl<'a> Scanner<'a> {
                 Err(error) => self.progress.report(&entry.key, error.into_outcome()?),
             }
         }
-        self.queue.send(Record::Batch(batch)).await;
-        Ok(())
+        self.send(Record::Batch(batch)).await
     }
 
     /// Checks for each entry that none of its fields has a TTL, without which it would live forever.
@@ -230,7 +251,7 @@ impl<'a> Scanner<'a> {
                 .arg((&key.name, "FIELDS", fields.len(), fields));
         }
 
-        let mut replies = self.connection.pipeline(&commands).await?.into_iter();
+        let mut replies = self.connection.read_all(&commands).await?.into_iter();
         let check = |reply| match self.connection.parse::<Vec<i64>>(reply) {
             Ok(ttls) if ttls.iter().any(|ttl| *ttl >= 0) => Err(Error::Refused(
                 "fields have TTLs, which cannot be copied".into(),
@@ -249,11 +270,10 @@ impl<'a> Scanner<'a> {
         for _ in 0..ATTEMPTS {
             let reading = self.read_value(key).await;
             if let Ok(Reading::Complete(entry)) = reading {
-                self.queue.send(Record::Commit(entry)).await;
-                return Ok(());
+                return self.send(Record::Commit(entry)).await;
             }
 
-            self.queue.send(Record::Abort).await;
+            self.send(Record::Abort).await?;
             outcome = match reading {
                 Ok(Reading::Changed) => continue,
                 Ok(_) => Outcome::Expired,
@@ -406,8 +426,11 @@ impl<'a> Scanner<'a> {
             return Err(self.connection.refused("unexpected reply"));
         }
         self.check_fields(slice::from_ref(&page)).await?.remove(0)?;
-        self.queue.send(Record::Page(page)).await;
-        Ok(())
+        self.send(Record::Page(page)).await
+    }
+
+    async fn send(&mut self, record: Record) -> Result<(), Error> {
+        self.queue.send_from(&mut self.connection, record).await
     }
 
     async fn length(&mut self, key: &Key, kind: Kind) -> Result<u64, Error> {

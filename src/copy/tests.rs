@@ -414,3 +414,120 @@ async fn key_that_changes_its_type_is_read_again() {
     )));
     assert_eq!(outcomes.all.take(), []);
 }
+
+/// Starts a server that has the string `k` in a single database, and that `answer`s some commands in
+/// its own way.
+fn fake_source(
+    mut answer: impl FnMut(&[String]) -> Option<&'static str> + Send + 'static,
+) -> Endpoint {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        let mut stream = listener.accept().unwrap().0;
+        let mut lines = BufReader::new(stream.try_clone().unwrap())
+            .lines()
+            .map_while(Result::ok);
+        while let Some(header) = lines.next() {
+            let count: usize = header[1..].parse().unwrap();
+            let words = Vec::from_iter(lines.by_ref().take(2 * count).skip(1).step_by(2));
+            let reply = answer(&words).unwrap_or(match &*words[0] {
+                "PING" => "+PONG",
+                "DBSIZE" => ":1",
+                "SCAN" => "*2\r\n$1\r\n0\r\n*1\r\n$1\r\nk",
+                "TYPE" => "+string",
+                "MEMORY" => ":50",
+                "GET" => "$1\r\nv",
+                "PTTL" => ":-1",
+                _ => "-ERR unknown command",
+            });
+            let _ = write!(stream, "{reply}\r\n");
+        }
+    });
+    url.parse().unwrap()
+}
+
+async fn copy_to_file(source: &Endpoint, options: &Options) -> Result<Vec<Outcome>, String> {
+    let (dir, outcomes) = (TempDir::new(), Outcomes::default());
+    let copied = copy(
+        source,
+        &Endpoint::File(dir.path("keys")),
+        options,
+        &outcomes,
+    )
+    .await;
+    copied
+        .map(|()| outcomes.all.take())
+        .map_err(|error| error.to_string())
+}
+
+/// As Kvrocks does.
+#[tokio::test]
+async fn source_that_counts_no_keys_and_ignores_select_is_copied_once() {
+    let source = fake_source(|words| match &*words[0] {
+        "DBSIZE" => Some(":0"),
+        "SELECT" => Some("+OK"),
+        _ => None,
+    });
+    let copied = copy_to_file(&source, &Options::default()).await;
+    assert_eq!(copied, Ok(vec![Outcome::Copied]));
+}
+
+#[tokio::test]
+async fn database_that_cannot_be_selected_fails_the_copy_with_a_hint() {
+    for refusal in ["-NOPERM no", "-ERR unknown command"] {
+        let source = fake_source(move |words| match &*words.join(" ") {
+            "INFO keyspace" => Some("$20\r\ndb3:keys=1,expires=0"),
+            command => command.starts_with("SELECT").then_some(refusal),
+        });
+        let error = copy_to_file(&source, &Options::default())
+            .await
+            .unwrap_err();
+        assert!(error.contains("end the source URL in /0"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn busy_source_is_awaited_and_one_that_has_loaded_is_scanned_again() {
+    for (refusal, copies) in [("-BUSY script", 1), ("-LOADING dataset", 2)] {
+        // Longer than a failover.
+        let mut refusals = std::iter::repeat_n(refusal, 12);
+        let source = fake_source(move |words| (words[0] == "GET").then(|| refusals.next())?);
+        let copied = copy_to_file(&source, &Options::default()).await;
+        assert_eq!(copied, Ok(vec![Outcome::Copied; copies]));
+    }
+}
+
+#[tokio::test]
+async fn slow_copy_outlasts_the_idle_timeout_of_its_source() {
+    let Some((server, mut client, _redis)) = redis() else {
+        return;
+    };
+    // One batch keeps the target busy for 3 s, while the source has more to send.
+    client.set_up(&Vec::from_iter((0..3).flat_map(|database| {
+        let pairs = String::from_iter((0..3 - database).map(|key| format!(" {key} v")));
+        [format!("SELECT {database}"), format!("MSET{pairs}")]
+    })));
+    client.set_up(&["CONFIG SET timeout 1"]);
+
+    let options = Options {
+        keys_per_second: NonZeroU32::new(1),
+        ..Options::default()
+    };
+    let copied = copy_to_file(&Endpoint::Server(server), &options).await;
+    assert_eq!(copied, Ok(vec![Outcome::Copied; 6]));
+}
+
+#[tokio::test]
+async fn pipe_and_later_format_are_named() {
+    let dir = TempDir::new();
+    for (path, cause) in [
+        (dir.write("later", "shoal keys 2\n"), "a later format"),
+        ("/dev/zero".into(), "output of a pipe"),
+    ] {
+        let source = Endpoint::File(path.into());
+        let error = copy_to_file(&source, &Options::default())
+            .await
+            .unwrap_err();
+        assert!(error.contains(cause), "{error}");
+    }
+}
