@@ -41,9 +41,9 @@ terminationGracePeriodSeconds: 30
 # To change these values in an installed release, see "Keeping the keys" in docs/deploy.md.
 persistence:
   enabled: false
-  # Default: the memory limit.
+  # Default: the memory limit, or else the memory request.
   size: ""
-  # Default: the cluster's default class.
+  # Default: global.storageClass, global.defaultStorageClass, or the cluster's default class.
   storageClass: ""
 
 # A Secret with the files that `shoal init` generates. By default, the first install generates one, and a second one for applications.
@@ -93,7 +93,7 @@ monitoring:
   # A ConfigMap for Grafana's dashboard sidecar. The dashboard can show any cluster, so enable it in one release only.
   dashboard: false
 
-# Entries use up to 67% of the memory limit. Raise the CPU request with the load: a CPU-starved node is declared dead.
+# Entries use up to 67% of the memory limit, or of the request if there is no limit. Raise the CPU request with the load: a CPU-starved node is declared dead.
 # A pod accepts 8 connections per MiB of the limit, so 4096 here, and at most 8192. settings.max-connections overrides this.
 resources:
   requests: {cpu: 100m, memory: 512Mi}

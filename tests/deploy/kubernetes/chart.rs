@@ -93,6 +93,63 @@ fn values_files_have_the_settings_of_their_uses() {
 }
 
 #[test]
+fn memory_request_sizes_the_cache_and_its_volume() {
+    let namespace = Namespace::new("request");
+    let rendered = Rendered::with_values(
+        &namespace,
+        "{resources: {requests: {memory: 2Gi}, limits: null}, persistence: {enabled: true}, global: {storageClass: fast}}",
+    );
+
+    let settings = rendered.get("ConfigMap")["data"]["shoal.toml"].to_string();
+    assert!(
+        settings.contains(r#"max-memory = \"1372MiB\""#),
+        "{settings}"
+    );
+    let claim = &rendered.get("StatefulSet")["spec"]["volumeClaimTemplates"][0]["spec"];
+    assert_eq!(claim["resources"]["requests"]["storage"], "2Gi");
+    assert_eq!(claim["storageClassName"], "fast");
+}
+
+#[test]
+fn chart_refuses_the_settings_that_a_node_refuses() {
+    const VALUES: [(&str, &str); 8] = [
+        (
+            "max-memory max-body-memory max-value-size",
+            "1G 512m 0 10KiB 1MiB 1.5gib 2GB 2TiB lots",
+        ),
+        (
+            "request-timeout join-timeout stop-delay",
+            "3 0 500ms 1.5s 1m30s 1h 61m soon",
+        ),
+        (
+            "body-timeout header-timeout idle-timeout drain-timeout repair-delay slow-log-threshold",
+            "0 1h 2h",
+        ),
+        ("copies threads ordered-commands", "0 8 9 256 257 1025"),
+        (
+            "quorum max-event-streams max-connections max-connections-per-address max-requests",
+            "0 65536 100001 1000001",
+        ),
+        ("eviction-policy", "ALLKEYS-LRU allkeys-lfu"),
+        ("detection log-format", "JSON lan yes"),
+        ("log", "warning warnings shoal::gossip=debug"),
+    ];
+    let namespace = Namespace::new("settings");
+    for (keys, values) in VALUES {
+        for key in keys.split(' ') {
+            for value in values.split(' ') {
+                let rendered = namespace.run(&format!(
+                    "helm template shoal deploy/helm/shoal --set existingSecret=s,settings.{key}={value} \
+                     >/dev/null 2>&1 && echo accepted || true"
+                ));
+                let is_accepted = run(&["config", &format!("--{key}={value}")]).code == 0;
+                assert_eq!(rendered.contains("accepted"), is_accepted, "{key}={value}");
+            }
+        }
+    }
+}
+
+#[test]
 fn subchart_names_do_not_collide_with_the_parent() {
     let namespace = Namespace::new("subchart");
     namespace.run("mkdir -p parent/charts; cp -rL deploy/helm/shoal parent/charts");
@@ -168,14 +225,10 @@ fn the_schema_has_every_setting_that_the_chart_does_not_own() {
     let schema = std::fs::read_to_string(format!("{ROOT}/deploy/helm/shoal/values.schema.json"))
         .expect("schema should be readable");
     let schema: Value = serde_json::from_str(&schema).expect("schema should be valid JSON");
-    let listed = schema["properties"]["settings"]["propertyNames"]["enum"]
-        .as_array()
+    let listed = schema["properties"]["settings"]["properties"]
+        .as_object()
         .expect("schema should list the settings");
-    let mut known: Vec<_> = listed
-        .iter()
-        .filter_map(Value::as_str)
-        .chain(owned)
-        .collect();
+    let mut known: Vec<_> = listed.keys().map(String::as_str).chain(owned).collect();
 
     let config = run(&["config"]).stdout;
     // Each setting is printed as `NAME = VALUE` or `# NAME is not set.`

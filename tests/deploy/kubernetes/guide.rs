@@ -90,8 +90,9 @@ fn helm_commands_in_the_guide_work() {
         "{settings}"
     );
 
-    let refusal = namespace
-        .error_of("helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.copies=3");
+    let refusal = namespace.error_of(
+        "helm upgrade shoal deploy/helm/shoal --reset-then-reuse-values --set settings.copies=3",
+    );
     assert!(
         refusal.contains("cannot change in a running cluster"),
         "{refusal}"
@@ -200,7 +201,7 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
     // Create Helm revision 2 while the API key is still valid. The test then revokes the key, and
     // checks that rolling back to revision 2 or revision 1 does not restore it.
     namespace.run(&format!(
-        "helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=warn {mode}"
+        "helm upgrade shoal deploy/helm/shoal --reset-then-reuse-values --set settings.log=warn {mode}"
     ));
 
     namespace.run(guide.revoke_key);
@@ -212,7 +213,7 @@ fn revoke_and_roll_back(name: &str, mode: &str) {
     );
 
     namespace.run(&format!(
-        "helm upgrade shoal deploy/helm/shoal --reuse-values --set settings.log=info {mode}"
+        "helm upgrade shoal deploy/helm/shoal --reset-then-reuse-values --set settings.log=info {mode}"
     ));
     for revision in [2, 1] {
         namespace.run(&format!("helm rollback shoal {revision} --wait {mode}"));

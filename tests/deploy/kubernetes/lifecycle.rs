@@ -9,7 +9,7 @@ use crate::clients::{Clients, Error, Redis};
 use crate::namespace::{Namespace, SMALL};
 
 const INSTALL: &str = "helm install shoal deploy/helm/shoal --wait";
-const UPGRADE: &str = "helm upgrade shoal deploy/helm/shoal --reuse-values --wait";
+const UPGRADE: &str = "helm upgrade shoal deploy/helm/shoal --reset-then-reuse-values --wait";
 /// The number of client requests to wait for after each step. This is enough for every client to
 /// check its counter and to open new connections.
 const REQUESTS_AFTER: usize = 100;

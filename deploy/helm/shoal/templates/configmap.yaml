@@ -1,5 +1,11 @@
 {{- $replicas := int .Values.replicaCount }}
 {{- $settings := deepCopy .Values.settings }}
+{{- include "shoal.checkSettings" $settings }}
+{{- /* A node sees only a memory limit, of which it gives 67% to its entries. */}}
+{{- if and (include "shoal.memory" .) (not ((.Values.resources).limits).memory) (not (hasKey $settings "max-memory")) }}
+{{- $bytes := include "shoal.memory" . | include "shoal.bytes" | int64 }}
+{{- $_ := set $settings "max-memory" (div (mul $bytes 67) 104857600 | max 1 | printf "%dMiB") }}
+{{- end }}
 {{- if and (ge $replicas 3) (not (hasKey $settings "quorum")) }}
 {{- $_ := set $settings "quorum" (div $replicas 2 | add1) }}
 {{- end }}

@@ -129,10 +129,10 @@ spec:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.persistence.storageClass }}
+        {{- with .Values.persistence.storageClass | default (.Values.global).storageClass | default (.Values.global).defaultStorageClass }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.persistence.size | default ((.Values.resources).limits).memory | required "persistence.size is required if the pods have no memory limit" | quote }}
+            storage: {{ .Values.persistence.size | default (include "shoal.memory" .) | required "persistence.size is required if the pods have no memory limit or request" | quote }}
   {{- end }}
