@@ -26,6 +26,7 @@ mod failures;
 mod files;
 mod firewall;
 mod formation;
+mod formats;
 mod forms;
 mod full_cache;
 mod handoff;
