@@ -106,8 +106,8 @@ fn comment_in_the_key_file_grants_nothing_and_other_words_are_refused() {
     let set_rights = |rights| fs::write(file, line.replace("read,write", rights)).unwrap();
 
     for (rights, may_write_admin) in [
-        ("READ,Write user:  # ask admin before a change", false),
-        ("read,write # web servers", true),
+        ("read,write user:  # ask admin before a change", false),
+        ("READ,Write # web servers", true),
     ] {
         set_rights(rights);
         let node = Node::start("n1", &api_keys.flags());

@@ -126,7 +126,10 @@ fn reload_applies_dynamic_settings_and_logs_the_rest() {
     };
     assert!(!logs_requests());
 
-    dir.write("shoal.toml", "copies = 3\naccess-log = true\n");
+    dir.write(
+        "shoal.toml",
+        "copies = 3\naccess-log = true\nzone = \"east\"\n",
+    );
     let reloaded = reload();
     assert_eq!(
         (reloaded.code, &*reloaded.stdout),
@@ -138,7 +141,7 @@ fn reload_applies_dynamic_settings_and_logs_the_rest() {
     let restart_notice = node
         .log()
         .only("changed settings require a restart to take effect");
-    assert_eq!(restart_notice["settings"], "copies");
+    assert_eq!(restart_notice["settings"], "copies, zone");
 
     dir.write("shoal.toml", "copies = 9\n");
     let refused = reload();

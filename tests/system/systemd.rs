@@ -23,7 +23,10 @@ fn node_is_ready_only_after_its_join_even_if_it_reloads() {
     let node = Node::start_with_command(&["env", &socket, &binary()], "n1", first, &flags);
 
     // The second reload shows that the first has ended.
-    for (setting, line) in [("copies", "copies = 3"), ("zone", "zone = \"a\"")] {
+    for (setting, line) in [
+        ("copies", "copies = 3"),
+        ("detection", "detection = \"fast\""),
+    ] {
         directory.write("shoal.toml", &format!("quorum = 2\n{line}\n"));
         node.signal(Signal::HUP);
         assert!(
