@@ -212,7 +212,12 @@ impl Restore {
             .filter_map(|(slot, row)| Some((slot, row.clone()?)))
     }
 
-    fn check_files(&self) -> Result<(), Rejection> {
+    /// The part of [`Restore::check`] that is the same for all slots.
+    ///
+    /// # Errors
+    ///
+    /// [`Rejection::RunningCluster`] or [`Rejection::MissingFiles`].
+    pub fn check_files(&self) -> Result<(), Rejection> {
         if !self.is_ready && self.config.has(Condition::NeverLate) {
             Err(Rejection::RunningCluster)
         } else if self.are_enough(&self.vouchers(|_| true)) {

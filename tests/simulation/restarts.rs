@@ -1,7 +1,7 @@
 //! Stops and starts a whole cluster several times, on faulty disks, while clients write.
 //!
 //! Invariant: no read is stale, and no transaction is half there. A key is missing only after a
-//! [`Round`] that may lose keys.
+//! [`Round`] that may lose keys. A node that misses the start keeps its file.
 
 mod clients;
 mod plan;
@@ -31,10 +31,38 @@ const FILE_BYTES_MIN: usize = 6_000;
 
 /// Runs one seed, and returns its plan and its failures.
 pub(crate) fn run(seed: u64) -> (String, Vec<String>) {
-    logs::init();
     let mut random = StdRng::seed_from_u64(seed);
     let plan = Plan::generate(&mut random);
+    (format!("{plan:#?}"), run_plan(seed, &plan, random))
+}
 
+#[test]
+fn late_node_keeps_its_file_even_if_that_is_empty_or_opens_slowly() {
+    for (stop, fault) in [
+        (Stop::InTurn, None),
+        (Stop::Together, Some(DiskFault::Slow)),
+    ] {
+        let plan = Plan {
+            nodes: 3,
+            copies: 2,
+            quorum: 0,
+            stop_delay_ms: 2_000,
+            has_secret: false,
+            is_full: false,
+            rounds: vec![Round {
+                order: vec![2, 1, 0],
+                stop,
+                start: Start::OneLate,
+                fault,
+            }],
+        };
+        let failures = run_plan(1, &plan, StdRng::seed_from_u64(1));
+        assert_eq!(failures, [""; 0], "{plan:?}");
+    }
+}
+
+fn run_plan(seed: u64, plan: &Plan, random: StdRng) -> Vec<String> {
+    logs::init();
     let mut world = World::new(seed, plan.nodes, plan.copies);
     world.set_quorum(plan.quorum);
     world.set_secret(&Access::new(seed, plan.has_secret));
@@ -51,12 +79,11 @@ pub(crate) fn run(seed: u64) -> (String, Vec<String>) {
         world,
         clients,
         random,
-        plan: &plan,
+        plan,
     };
 
     let error = run.perform().err();
-    let failures = error.into_iter().chain(run.clients.take_failures());
-    (format!("{plan:#?}"), failures.collect())
+    Vec::from_iter(error.into_iter().chain(run.clients.take_failures()))
 }
 
 struct Run<'a> {
@@ -82,8 +109,23 @@ impl Run<'_> {
             });
             self.restart(round)?;
             self.work()?;
+            if round.start == Start::OneLate && self.plan.quorum < self.plan.nodes {
+                self.check_files_are_kept(round.order[0])?;
+            }
         }
         Ok(())
+    }
+
+    fn check_files_are_kept(&self, node: usize) -> Result<(), String> {
+        let mut missing = Vec::new();
+        self.older_disks[node].damage(|file| missing.push(file.clone()));
+        let disk = self.world.disk(node);
+        disk.damage(|file| missing.retain(|older| older != file && !older.is_empty()));
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("node {node} was late, and has deleted its file"))
+        }
     }
 
     /// Waits until all nodes are ready, and then allows no error.

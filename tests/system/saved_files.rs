@@ -11,21 +11,41 @@ use crate::doctor::finds;
 use crate::process::{WAIT_TIMEOUT, poll, run};
 use crate::restart::Saving;
 
-/// Replaces each node's file with the one that it has kept.
+const IMPATIENT: &[&str] = &["--stop-delay=1s", "--repair-delay=1s", "--join-timeout=1s"];
+
+/// Replaces each node's file with the oldest one that it has kept, as `doctor` advises.
 fn put_back(saving: &Saving, numbers: &[usize]) {
     for number in numbers {
         let file = saving.file(*number);
-        let mut names = fs::read_dir(file.parent().unwrap())
-            .unwrap()
-            .map(|entry| entry.unwrap().path());
-        fs::rename(
-            names
-                .find(|name| *name != file)
-                .expect("a file should be kept"),
-            &file,
-        )
-        .unwrap();
+        let names = fs::read_dir(file.parent().unwrap()).unwrap();
+        let names = names.map(|entry| entry.unwrap().path());
+        let oldest = names.filter(|name| *name != file).min();
+        fs::rename(oldest.expect("a file should be kept"), &file).unwrap();
     }
+}
+
+/// Starts one of two stopped nodes too late. It joins the other, unless that one `starts_again`.
+/// Either way the `sessions` are gone, until the files are put back.
+fn start_apart_and_put_back(
+    saving: &mut Saving,
+    [early, late]: [usize; 2],
+    starts_again: bool,
+    sessions: &[String],
+) {
+    saving.resume(&[early]);
+    if starts_again {
+        saving.stop(&[early]);
+        saving.begin(&[early]);
+    }
+    saving.resume(&[late]);
+    assert_eq!(saving.client(1).existing(sessions), [""; 0]);
+
+    saving.stop(&[1, 2]);
+    put_back(saving, &[1, 2]);
+    let impatient = std::mem::take(&mut saving.flags);
+    saving.resume(&[1, 2]);
+    saving.flags = impatient;
+    assert_eq!(saving.client(1).existing(sessions), sessions);
 }
 
 #[test]
@@ -116,10 +136,7 @@ fn files_outlive_starts_with_a_wrong_setting_and_can_be_put_back() {
 #[test]
 fn files_outlive_a_start_without_all_nodes_but_not_a_rolling_restart() {
     let sessions = keys("session", 0..300);
-    let mut saving = Saving::start(
-        2,
-        &[&["--stop-delay=1s", "--repair-delay=1s", "--join-timeout=1s"]],
-    );
+    let mut saving = Saving::start(2, &[IMPATIENT]);
     saving.client(1).set_all(&sessions, "v");
     for number in [1, 2] {
         saving.stop(&[number]);
@@ -132,23 +149,22 @@ fn files_outlive_a_start_without_all_nodes_but_not_a_rolling_restart() {
         );
     }
 
-    // The late node joins the other one, or else both start again.
     for starts_again in [false, true] {
         saving.stop(&[1, 2]);
-        saving.resume(&[1]);
-        if starts_again {
-            saving.stop(&[1]);
-            saving.begin(&[1]);
-        }
-        saving.resume(&[2]);
-        assert_eq!(saving.client(1).existing(&sessions), [""; 0]);
+        start_apart_and_put_back(&mut saving, [1, 2], starts_again, &sessions);
+    }
+}
 
-        saving.stop(&[1, 2]);
-        put_back(&saving, &[1, 2]);
-        let impatient = std::mem::take(&mut saving.flags);
-        saving.resume(&[1, 2]);
-        saving.flags = impatient;
-        assert_eq!(saving.client(1).existing(&sessions), sessions);
+#[test]
+fn file_without_replicas_is_kept_because_it_vouches_for_others() {
+    let sessions = keys("session", 0..300);
+    for (order, starts_again) in [([1, 2], false), ([1, 2], true), ([2, 1], false)] {
+        let mut saving = Saving::start(2, &[IMPATIENT]);
+        saving.client(1).set_all(&sessions, "v");
+        // Node 2 hands off all of its replicas.
+        saving.stop(&[2]);
+        saving.stop(&[1]);
+        start_apart_and_put_back(&mut saving, order, starts_again, &sessions);
     }
 }
 

@@ -172,6 +172,9 @@ impl Restart {
         };
 
         let mut loaded = Loaded::default();
+        if let Some((_, summary)) = &opened {
+            self.begin_waiting(summary, &mut loaded);
+        }
         let load = async {
             if let Err(failure) = self.load(disk, opened, &mut loaded).await {
                 error = Some(failure);
@@ -360,6 +363,23 @@ impl Restart {
         let _ = self.report.set(report);
     }
 
+    fn begin_waiting(&self, summary: &Summary, loaded: &mut Loaded) {
+        let store = self.replicas.store();
+        loaded.has_fit_before = summary.store_bytes <= store.bytes_max()
+            && summary.policy == store.policy().to_string();
+
+        let me = self.membership.view().me.clone();
+        *self.stage.lock() = Stage::Waiting(Box::new(Waiting {
+            restore: Restore::new(self.replicas.config(), me, summary.header.clone()),
+            saved_at: summary.saved_at,
+            are_files_kept: !self.kept.names().is_empty(),
+            slots: summary.slots,
+            loading: Some(0),
+            since: None,
+            resumed_at: self.membership.resumed_at(),
+        }));
+    }
+
     /// Reads as much of the file as it can.
     async fn load(
         &self,
@@ -396,21 +416,6 @@ impl Restart {
         let downtime_ms = self.clock.wall().0.checked_sub(summary.saved_at.0);
         info!(slots = total, downtime_ms, "loading saved replicas");
 
-        let store = self.replicas.store();
-        loaded.has_fit_before = summary.store_bytes <= store.bytes_max()
-            && summary.policy == store.policy().to_string();
-
-        let me = self.membership.view().me.clone();
-        *self.stage.lock() = Stage::Waiting(Box::new(Waiting {
-            restore: Restore::new(self.replicas.config(), me, summary.header),
-            saved_at: summary.saved_at,
-            are_files_kept: !self.kept.names().is_empty(),
-            slots: total,
-            loading: Some(0),
-            since: None,
-            resumed_at: self.membership.resumed_at(),
-        }));
-
         if within_timeout(disk.read(LOADING_MARKER, 0, 0))
             .await
             .is_ok()
@@ -427,6 +432,7 @@ impl Restart {
             warn!("wall clock is behind the saved file; dropping entries with a TTL");
         }
 
+        let store = self.replicas.store();
         let mut progress = Progress::new();
         while loaded.slots() < total {
             let packet = within_timeout(reader.next(ttls_from)).await?;
@@ -450,25 +456,28 @@ impl Restart {
     }
 
     /// Returns whether another start could get more out of the file: with more memory, all nodes, the
-    /// files that others keep, or a disk that works.
+    /// files that others keep, or a disk that works. Even a file without replicas vouches for others.
     fn may_restore_more(
         &self,
         waiting: &Waiting,
         outcome: &Restored,
         error: Option<&ReadError>,
     ) -> bool {
-        // In a rolling restart, a peer has been running since the save, and has the keys.
-        let members = self.membership.members();
-        let is_new = members
-            .peers()
-            .all(|peer| peer.started_at() > waiting.saved_at);
-        let has_missed_start = is_new && waiting.slots > 0 && !waiting.restore.is_ready();
+        let may_vouch_later = match waiting.restore.check_files() {
+            // In a rolling restart, a peer has been running since the save, and has the keys.
+            Err(Rejection::RunningCluster) => {
+                let members = self.membership.members();
+                let mut peers = members.peers();
+                peers.all(|peer| peer.started_at() > waiting.saved_at)
+            }
+            Err(_) => true,
+            Ok(()) => {
+                waiting.are_files_kept && (waiting.slots == 0 || !outcome.rejected.is_empty())
+            }
+        };
 
-        let has = |rejection| outcome.rejected.contains(&rejection);
-        has_missed_start
+        may_vouch_later
             || outcome.skipped > 0
-            || has(Rejection::MissingFiles)
-            || has(Rejection::OtherEpoch) && waiting.are_files_kept
             // What follows a damaged part is lost for good.
             || error.is_some_and(|error| !matches!(error, ReadError::Damaged))
     }
