@@ -49,6 +49,9 @@ pub enum ApiKeyError {
     /// A prefix may be meant as this instead.
     #[error("a prefix looks like {0}. If it is meant literally, put it in double quotes")]
     AmbiguousPrefix(&'static str),
+    /// The words after `#` may be meant as prefixes, without which the client gets all keys.
+    #[error("a comment may follow only a prefix; move it to a line of its own")]
+    CommentAfterRights,
     /// The prefixes would not hide other keys from this client.
     #[error(
         "the operate right shows the names of all cache keys, and cannot be limited to prefixes; use two API keys"

@@ -8,9 +8,11 @@ use super::redact::looks_like_secret;
 
 /// Parses the words after the rights, up to a comment.
 pub(super) fn parse(words: &[&str]) -> Result<Vec<String>, ApiKeyError> {
-    // A lone `#` may be meant as a prefix. As a comment, it would grant all keys.
     let comment = words.iter().position(|word| *word == "#");
-    let words = &words[..comment.filter(|_| words.len() > 1).unwrap_or(words.len())];
+    if comment == Some(0) {
+        return Err(ApiKeyError::CommentAfterRights);
+    }
+    let words = &words[..comment.unwrap_or(words.len())];
 
     let parse = |(index, word): (usize, &&str)| {
         let is_last = index + 1 == words.len();
@@ -96,7 +98,6 @@ mod tests {
     fn comment_grants_nothing() {
         assert_eq!(parse_line("user:  # ask admin"), Ok(vec!["user:".into()]));
         assert_eq!(parse_line("user: #"), Ok(vec!["user:".into()]));
-        assert_eq!(parse_line("# all keys"), Ok(Vec::new()));
         assert_eq!(parse_line("user#"), Ok(vec!["user#".into()]));
     }
 
@@ -106,6 +107,7 @@ mod tests {
             ("user: #ask admin", "a comment"),
             ("user:# ask admin", "a comment"),
             ("#", "a comment"),
+            ("# user:", "a comment"),
             ("user: ; ask admin", "a comment"),
             ("user: // ask admin", "a comment"),
             ("write", "a right"),

@@ -107,7 +107,7 @@ fn comment_in_the_key_file_grants_nothing_and_other_words_are_refused() {
 
     for (rights, may_write_admin) in [
         ("read,write user:  # ask admin before a change", false),
-        ("READ,Write # web servers", true),
+        ("READ,Write", true),
     ] {
         set_rights(rights);
         let node = Node::start("n1", &api_keys.flags());
@@ -121,6 +121,7 @@ fn comment_in_the_key_file_grants_nothing_and_other_words_are_refused() {
     }
 
     for (rights, cause) in [
+        ("read # user:", "a comment"),
         ("read write", "a right"),
         ("read user:*", "a pattern"),
         ("read user:,session:", "a list"),
