@@ -161,25 +161,27 @@ async fn file_cannot_smuggle_options_or_mix_values() {
     }
 }
 
-/// Starts a server that answers each command with what `reply` returns for its name.
-fn fake_server(reply: fn(&str) -> &'static str) -> Server {
+/// Starts a server that answers each command with what `reply` returns, and returns its URL.
+fn serve(mut reply: impl FnMut(&[String]) -> String + Send + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("redis://{}/0", listener.local_addr().unwrap());
+    let url = format!("redis://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         let mut stream = listener.accept().unwrap().0;
         let mut lines = BufReader::new(stream.try_clone().unwrap())
             .lines()
             .map_while(Result::ok);
-        while let Some(count) = lines.next() {
-            let words = Vec::from_iter(
-                lines
-                    .by_ref()
-                    .take(2 * count[1..].parse::<usize>().unwrap()),
-            );
-            let reply = format!("{}\r\n", reply(&words[1]).replace(' ', "\r\n"));
-            stream.write_all(reply.as_bytes()).unwrap();
+        while let Some(header) = lines.next() {
+            let count: usize = header[1..].parse().unwrap();
+            let words = Vec::from_iter(lines.by_ref().take(2 * count).skip(1).step_by(2));
+            let _ = stream.write_all((reply(&words) + "\r\n").as_bytes());
         }
     });
+    url
+}
+
+/// Starts a server that answers each command with what `reply` returns for its name.
+fn fake_server(reply: fn(&str) -> &'static str) -> Server {
+    let url = serve(move |words| reply(&words[0]).replace(' ', "\r\n")) + "/0";
     let Ok(Endpoint::Server(server)) = url.parse() else {
         unreachable!()
     };
@@ -420,28 +422,18 @@ async fn key_that_changes_its_type_is_read_again() {
 fn fake_source(
     mut answer: impl FnMut(&[String]) -> Option<&'static str> + Send + 'static,
 ) -> Endpoint {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("redis://{}", listener.local_addr().unwrap());
-    std::thread::spawn(move || {
-        let mut stream = listener.accept().unwrap().0;
-        let mut lines = BufReader::new(stream.try_clone().unwrap())
-            .lines()
-            .map_while(Result::ok);
-        while let Some(header) = lines.next() {
-            let count: usize = header[1..].parse().unwrap();
-            let words = Vec::from_iter(lines.by_ref().take(2 * count).skip(1).step_by(2));
-            let reply = answer(&words).unwrap_or(match &*words[0] {
-                "PING" => "+PONG",
-                "DBSIZE" => ":1",
-                "SCAN" => "*2\r\n$1\r\n0\r\n*1\r\n$1\r\nk",
-                "TYPE" => "+string",
-                "MEMORY" => ":50",
-                "GET" => "$1\r\nv",
-                "PTTL" => ":-1",
-                _ => "-ERR unknown command",
-            });
-            let _ = write!(stream, "{reply}\r\n");
-        }
+    let url = serve(move |words| {
+        let usual = match &*words[0] {
+            "PING" => "+PONG",
+            "DBSIZE" => ":1",
+            "SCAN" => "*2\r\n$1\r\n0\r\n*1\r\n$1\r\nk",
+            "TYPE" => "+string",
+            "MEMORY" => ":50",
+            "GET" => "$1\r\nv",
+            "PTTL" => ":-1",
+            _ => "-ERR unknown command",
+        };
+        answer(words).unwrap_or(usual).into()
     });
     url.parse().unwrap()
 }
