@@ -3,7 +3,8 @@
 //! transaction.
 //!
 //! Invariant: the commands can run any number of times, and only the last run has an effect. The
-//! exceptions are flushes and the deletes of a bulk script.
+//! exceptions are flushes, the deletes of a bulk script, and the key of an oversized `SET`, which
+//! is deleted although the rest is undone.
 
 use std::collections::BTreeMap;
 use std::mem;
