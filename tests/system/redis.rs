@@ -19,6 +19,7 @@ use crate::cluster::Cluster;
 use crate::node::{Node, batch};
 use crate::process::{self, WAIT_TIMEOUT, poll};
 use crate::shared;
+use crate::timing::{Timing, with_timing};
 
 const MIB: usize = 1 << 20;
 
@@ -461,9 +462,9 @@ fn exec_with_an_argument_aborts_the_transaction() {
     ]);
 }
 
-#[test]
-fn owner_crash_neither_loses_nor_repeats_increments() {
-    let mut cluster = Cluster::start(3);
+with_timing!(owner_crash_neither_loses_nor_repeats_increments);
+fn owner_crash_neither_loses_nor_repeats_increments(timing: Timing) {
+    let mut cluster = Cluster::start_with(3, timing.node_flags());
     let (address, stop) = (cluster[1].address, AtomicBool::new(false));
     let count = |client: usize| {
         let mut redis = Redis::connect(address);

@@ -10,6 +10,7 @@ use crate::http::Response;
 use crate::node::{Node, batch, key_path};
 use crate::process::{self, WAIT_TIMEOUT};
 use crate::shared;
+use crate::timing::{Timing, with_timing};
 
 fn patch(node: &Node, key: &str, body: &Value) -> Response {
     node.request(
@@ -145,9 +146,9 @@ fn flush_removes_a_prefix_on_all_nodes_and_frees_memory() {
     assert_eq!(cluster[1].value("user:7").as_deref(), Some("new"));
 }
 
-#[test]
-fn concurrent_flushes_each_remove_only_their_prefix() {
-    let cluster = Cluster::start(1);
+with_timing!(concurrent_flushes_each_remove_only_their_prefix);
+fn concurrent_flushes_each_remove_only_their_prefix(timing: Timing) {
+    let cluster = Cluster::start_with(1, timing.node_flags());
     let node = &cluster[1];
     let name = |user| format!("user:{user}:name");
     for user in 0..8 {

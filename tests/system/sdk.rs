@@ -72,9 +72,10 @@ async fn batch_results_keep_key_order_across_owners() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_key_is_listed_once_while_the_ring_changes() {
-    let mut cluster = Cluster::start(3);
+with_timing!(every_key_is_listed_once_while_the_ring_changes);
+#[tokio::main]
+async fn every_key_is_listed_once_while_the_ring_changes(timing: Timing) {
+    let mut cluster = Cluster::start_with(3, timing.node_flags());
     let client = client_for(&cluster);
     let number = |number: usize| format!("{}-{number:04}", if number < 3000 { "a" } else { "b" });
     for stored in client
@@ -98,7 +99,7 @@ async fn every_key_is_listed_once_while_the_ring_changes() {
 
         (cursor, pages) = (page["cursor"].clone(), pages + 1);
         match pages {
-            2 => drop(cluster.add(&[])),
+            2 => drop(cluster.add(timing.node_flags())),
             6 => cluster.kill(2),
             _ => {}
         }

@@ -26,6 +26,14 @@ impl Timing {
         }
     }
 
+    /// Returns the flags for a node whose requests must succeed. Its default timeout is a bound.
+    pub(crate) fn node_flags(self) -> &'static [&'static str] {
+        match self {
+            Timing::Checked => &[],
+            Timing::Unchecked => &["--request-timeout=20s"],
+        }
+    }
+
     #[track_caller]
     pub(crate) fn assert_below(self, elapsed: Duration, bound: Duration) {
         if self == Timing::Checked {
