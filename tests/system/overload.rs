@@ -558,6 +558,8 @@ fn memory_stays_within_the_estimate_for_every_command() {
         .iter()
         .filter(|name| !["flushall", "flushdb"].contains(&name.as_str()))
     {
+        // `RPOPLPUSH` takes an argument as its destination. That list would evict the keys below.
+        client.retrying(["DEL 0 1 PERSIST -50000".into()]);
         client.retrying([
             format!("SET {tag}string {large}"),
             format!("HSET {tag}hash 1 {large}"),
@@ -615,6 +617,8 @@ fn memory_stays_within_the_estimate_for_every_command() {
 /// Returns commands that restore a large value, and then run the command `name` on it. Searches for
 /// the type and the arguments that give the longest reply.
 fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2] {
+    // With a timeout of 0, a pop waits forever if the commands of the last round have taken its list.
+    let blocks = name.starts_with('b') && name.contains("pop");
     let arguments = [
         "",
         " 1",
@@ -624,7 +628,7 @@ fn accepted_commands(address: SocketAddr, tag: &str, name: &str) -> [Vec<u8>; 2]
         " 1 GET",
         " 1 WITHVALUES",
         " -50000",
-        " 0",
+        if blocks { " 0.1" } else { " 0" },
         " - +",
     ];
 
