@@ -528,6 +528,7 @@ fn node_without_api_keys_serves_only_local_clients() {
     // The CLI connects to the local node, which forwards requests to the remote node. The CLI can
     // therefore access keys on both nodes, even though the remote node would reject a direct
     // request.
+    assert_eq!(run(&["wait", "--healthy", "2"]).code, 0);
     for key in ["a", "b", "c", "d", "e", "f"] {
         let result = run(&["put", key, "value"]);
         assert_eq!(
