@@ -50,7 +50,9 @@ pub enum ApiKeyError {
     #[error("a prefix looks like {0}. If it is meant literally, put it in double quotes")]
     AmbiguousPrefix(&'static str),
     /// The words after `#` may be meant as prefixes, without which the client gets all keys.
-    #[error("a comment may follow only a prefix; move it to a line of its own")]
+    #[error(
+        "a comment may follow only a prefix; without a prefix, the API key may use all cache keys: if that is meant, move the comment to a line of its own"
+    )]
     CommentAfterRights,
     /// The prefixes would not hide other keys from this client.
     #[error(
