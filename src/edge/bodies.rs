@@ -1,7 +1,7 @@
 //! Memory and time limits for reading request bodies.
 //!
 //! This module only does the accounting. The protocol implementation reads and buffers the body.
-//! Invariant: a body is charged for the bytes received so far, never for its declared length.
+//! Invariant: a large body is charged for the bytes received so far, never for its declared length.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -135,16 +135,21 @@ impl BodyLimiter {
         let BodyLimiter {
             buffers, requests, ..
         } = self;
-        if bytes > SMALL_VALUE_BYTES {
-            requests.charge(&mut permit.large, bytes).await?;
-            permit.small = MemoryPermit::default();
+        let is_small = bytes <= SMALL_VALUE_BYTES;
+        if is_small && (is_complete || bytes <= UNCOUNTED_BYTES) {
+            return Ok(());
+        }
+
+        let has_overflowed = permit.large.bytes() > 0 || permit.is_unbounded();
+        if is_small && !has_overflowed && buffers.try_charge(&mut permit.small, bytes) {
+            return Ok(());
+        }
+
+        requests.charge(&mut permit.large, bytes).await?;
+        permit.small = MemoryPermit::default();
+        if !is_small {
             (self.note_growth)(bytes.saturating_sub(permit.noted_bytes));
             permit.noted_bytes = bytes;
-        } else if !is_complete
-            && bytes > UNCOUNTED_BYTES
-            && !buffers.try_charge(&mut permit.small, bytes)
-        {
-            requests.charge(&mut permit.large, bytes).await?;
         }
         Ok(())
     }

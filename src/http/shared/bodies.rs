@@ -13,7 +13,7 @@ use hyper::body::Body;
 use hyper::header::CONTENT_LENGTH;
 
 use super::error::ApiError;
-use crate::edge::{BodyLimiter, BodyPermit};
+use crate::edge::{BodyLimiter, BodyPermit, UNCOUNTED_BYTES};
 use crate::runtime::{MemoryPermit, SMALL_VALUE_BYTES};
 
 /// Once this many bytes of a body have arrived, the buffer is grown to the full `Content-Length`.
@@ -71,6 +71,7 @@ where
     let mut rest = BytesMut::new();
     let mut bytes = 0;
     let mut permit = BodyPermit::default();
+    let small_length = content_length.filter(|whole| *whole <= SMALL_VALUE_BYTES);
 
     while let Some(frame) = body.frame().await {
         let frame = frame
@@ -88,8 +89,14 @@ where
             continue;
         }
 
+        // A small body is charged whole. Otherwise, those of a burst would each hold a part of the
+        // budget, and time out waiting for the rest.
+        let charged = match small_length {
+            Some(whole) if bytes > UNCOUNTED_BYTES => whole.max(bytes),
+            _ => bytes,
+        };
         bodies
-            .count(&mut permit, bytes, body.is_end_stream())
+            .count(&mut permit, charged, body.is_end_stream())
             .await?;
         if rest.is_empty() && first.is_none() {
             first = Some(data);
@@ -99,11 +106,7 @@ where
         if let Some(start) = first.take() {
             // For a small body, allocate the full `Content-Length` now. For a large body, allocate
             // only what has arrived, because the client may never send the rest.
-            rest.reserve(
-                content_length
-                    .filter(|all| *all <= SMALL_VALUE_BYTES)
-                    .unwrap_or(start.len() + data.len()),
-            );
+            rest.reserve(small_length.unwrap_or(start.len() + data.len()));
             rest.extend_from_slice(&start);
         }
 
@@ -138,9 +141,13 @@ pub(crate) fn too_large(bytes: usize, bytes_max: usize) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::{FutureExt, StreamExt};
+    use std::time::Duration;
+
+    use futures_util::future::join_all;
+    use futures_util::{FutureExt, StreamExt, stream};
     use http_body_util::{Full, StreamBody};
     use hyper::body::Frame;
+    use tokio::time::{sleep, timeout};
 
     use super::*;
 
@@ -155,14 +162,46 @@ mod tests {
         Ok(held.attach_to(bytes))
     }
 
+    /// A body of which two parts of 7 KiB arrive, a millisecond apart, and the rest never.
+    fn two_parts() -> impl Body<Data = Bytes, Error = std::io::Error> + Unpin {
+        let parts = stream::iter(0..2).then(|_| async {
+            sleep(Duration::from_millis(1)).await;
+            Ok(Frame::data(Bytes::from(vec![1; 7 << 10])))
+        });
+        StreamBody::new(Box::pin(parts.chain(stream::pending())))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_of_small_bodies_fills_the_budget() {
+        let bodies = BodyLimiter::for_test(30 << 10, 30 << 10);
+        let headers = HeaderMap::from_iter([(CONTENT_LENGTH, (15 << 10).into())]);
+        let burst = (0..8).map(|_| {
+            let reading = read(&bodies, &headers, two_parts(), LARGE);
+            timeout(Duration::from_secs(5), reading)
+        });
+
+        // Each account holds two, and the overdraft one.
+        let results = join_all(burst).await;
+        let still_read = results.iter().filter(|result| result.is_err());
+        assert_eq!(still_read.count(), 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn body_that_outgrows_the_buffers_is_charged_once() {
+        let bodies = BodyLimiter::for_test(LARGE, 12 << 10);
+        let mut reading = pin!(read_whole(&bodies, two_parts()));
+        assert!(timeout(Duration::from_secs(1), &mut reading).await.is_err());
+        assert_eq!(bodies.reserved_bytes(), 14 << 10);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn small_body_is_counted_only_while_incomplete() {
         let bodies = BodyLimiter::for_test(2 * LARGE, 12 << 10);
         let chunk =
             |bytes: usize| Ok::<_, std::io::Error>(Frame::data(Bytes::from(vec![1; bytes])));
         let slow = || {
-            let pending = futures_util::stream::iter([chunk(12 << 10)]);
-            StreamBody::new(pending.chain(futures_util::stream::pending()))
+            let pending = stream::iter([chunk(12 << 10)]);
+            StreamBody::new(pending.chain(stream::pending()))
         };
 
         // Start four incomplete bodies of 12 KiB each. The first fills the 12 KiB memory budget for
@@ -199,7 +238,7 @@ mod tests {
         // Free some of the budget, then read a small chunked body. Its reservation should be
         // released once the stream ends.
         pending.pop();
-        let chunked = StreamBody::new(futures_util::stream::iter([chunk(12 << 10)]));
+        let chunked = StreamBody::new(stream::iter([chunk(12 << 10)]));
         let whole = read(&bodies, &HeaderMap::new(), chunked, LARGE)
             .await
             .unwrap();
