@@ -14,6 +14,7 @@
 //! Invariants: a node serves no key requests until it is admitted. Once admitted, it stays
 //! admitted, even if it loses all its peers.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,8 @@ use crate::types::is_injected;
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that is ready to start a new cluster waits for its peers to become ready too.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a seed that has failed to join through this node is not called. It tries again sooner.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often a starting node checks whether it should start a new cluster.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
@@ -55,6 +58,8 @@ pub(crate) struct Progress {
 #[derive(Debug, Default)]
 struct State {
     round: Option<Arc<JoinRound>>,
+    /// The seeds that have asked to join, but could not be reached, and when.
+    refused: BTreeMap<SocketAddr, Instant>,
     verdict: Verdict,
     file: SavedFile,
 }
@@ -354,10 +359,22 @@ impl Progress {
         }
     }
 
-    /// Returns the addresses of the seeds, as the last join round has found them.
-    pub(super) fn seed_addresses(&self) -> Vec<SocketAddr> {
-        let round = self.state.lock().round.clone();
-        Vec::from_iter(round.iter().flat_map(|round| round.seed_addresses()))
+    /// Returns the addresses of the seeds, as the last join round has found them. Omits those that
+    /// this node has just refused, which gossip would admit all the same.
+    pub(super) fn seed_addresses(&self, now: Instant) -> Vec<SocketAddr> {
+        let state = &mut *self.state.lock();
+        state.refused.retain(|_, at| now < *at + REFUSAL_TIMEOUT);
+        let seeds = state.round.iter().flat_map(|round| round.seed_addresses());
+        Vec::from_iter(seeds.filter(|seed| !state.refused.contains_key(seed)))
+    }
+
+    /// Records that a node could not join through this one, which cannot reach its `address`.
+    pub(super) fn record_refusal(&self, address: SocketAddr, now: Instant) {
+        let state = &mut *self.state.lock();
+        let mut seeds = state.round.iter().flat_map(|round| round.seed_addresses());
+        if seeds.any(|seed| seed == address) {
+            state.refused.insert(address, now);
+        }
     }
 
     /// Records the results of a join round.

@@ -87,7 +87,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         loop {
             sleep(ANNOUNCE_INTERVAL).await;
             let members = self.members();
-            let mut missing = self.lifecycle.admission.seed_addresses();
+            let mut missing = self.lifecycle.admission.seed_addresses(Instant::now());
             missing.retain(|seed| !members.live().any(|member| member.address == *seed));
 
             if !missing.is_empty() && !self.lifecycle.is_leaving() && !is_injected("seeds-uncalled")
@@ -374,6 +374,11 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             },
         };
 
+        if !has_tcp {
+            self.lifecycle
+                .admission
+                .record_refusal(address, Instant::now());
+        }
         Reply::JoinChecked(if !self.lifecycle.is_admitted() {
             JoinResult::Isolated(format!(
                 "{here} has not joined a cluster yet and cannot reach this node: {reason}"

@@ -118,6 +118,10 @@ fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
 
     cluster[1].put("key", "kept");
     assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
+
+    // Members call their missing seeds four times a second.
+    std::thread::sleep(Duration::from_secs(2));
+    assert_eq!(cluster[1].view().expect("n1 should run").members.len(), 2);
     assert_eq!(
         unreachable.read("key").status,
         503,

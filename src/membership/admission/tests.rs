@@ -258,3 +258,20 @@ fn only_larger_group_bootstraps_when_ring_settings_differ() {
         assert_eq!(node.at(60_000) == Verdict::Bootstrap, bootstraps);
     }
 }
+
+#[test]
+fn seed_that_this_node_has_refused_is_not_called_until_it_stops_asking() {
+    let [refused, other] = [1, 2].map(address);
+    let (progress, now) = (Progress::default(), Instant::now());
+    progress.record_round(JoinRound {
+        attempts: vec![(refused, None), (other, None)],
+        unresolved: Vec::new(),
+    });
+
+    progress.record_refusal(refused, now);
+    assert_eq!(progress.seed_addresses(now), [other]);
+    assert_eq!(
+        progress.seed_addresses(now + REFUSAL_TIMEOUT),
+        [refused, other]
+    );
+}
