@@ -68,20 +68,21 @@ fn proxied(flags: &[&str], cluster: &mut Cluster) -> [Proxy; 2] {
 fn send_all(cluster: &Cluster, number: usize, datagrams: &[Vec<u8>], counter: &str) {
     let node = &cluster[number];
     let socket = UdpSocket::bind("127.0.0.1:0").expect("bind should succeed");
-    let expected = node.metric(counter) + datagrams.len() as u64;
+    let mut expected = node.metric(counter);
+
+    // Each chunk fits in the socket's receive buffer, however long the node waits for the CPU.
     for datagrams in datagrams.chunks(50) {
         for datagram in datagrams {
             socket
                 .send_to(datagram, node.address)
                 .expect("write should succeed");
         }
-        // Pause between chunks so that the socket's receive buffer does not overflow.
-        sleep(Duration::from_millis(5));
+        expected += datagrams.len() as u64;
+        let condition = format!("{counter} reaches {expected}");
+        cluster.wait_until(&condition, WAIT_TIMEOUT, || {
+            node.metric(counter) >= expected
+        });
     }
-    let condition = format!("{counter} reaches {expected}");
-    cluster.wait_until(&condition, WAIT_TIMEOUT, || {
-        node.metric(counter) >= expected
-    });
 }
 
 #[test]
