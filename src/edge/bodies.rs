@@ -114,7 +114,7 @@ impl BodyLimiter {
         read
     }
 
-    /// Grows `permit` to cover `bytes`, the number of body bytes received so far.
+    /// Grows `permit` to cover `bytes`: those received so far, or a small body's declared length.
     ///
     /// - A body larger than `SMALL_VALUE_BYTES` is charged to `requests`.
     /// - A smaller, incomplete body is charged to `buffers` once it exceeds `UNCOUNTED_BYTES`.
