@@ -15,7 +15,6 @@ x-node: &node
     init: {condition: service_completed_successfully}
   environment:
     SHOAL_JOIN: node1:8001,node2:8001,node3:8001
-    SHOAL_QUORUM: "2"
     SHOAL_DATA_DIR: /data
     SHOAL_CLUSTER_SECRET_FILE: /run/shoal/cluster-secret
     SHOAL_API_KEYS_FILE: /run/shoal/api-keys

@@ -69,7 +69,7 @@ fn finding(
     }
 }
 
-/// Returns one finding for each setting that a queue needs. A single node has no partitions.
+/// Returns one finding for each setting that a queue needs.
 fn queue_settings(nodes: &[Diagnosis]) -> Vec<Finding> {
     let Some(worker) = nodes.iter().find(|node| node.blocking_pops > 0) else {
         return Vec::new();
@@ -84,12 +84,6 @@ fn queue_settings(nodes: &[Diagnosis]) -> Vec<Finding> {
     };
 
     let findings = [
-        check(
-            |node| node.quorum <= 1 && node.ring_members > 1,
-            "--quorum",
-            "a network partition can lose or repeat their jobs",
-            "run at least three nodes, and set --quorum to a majority of them; see docs/queues.md",
-        ),
         check(
             |node| node.eviction_policy != "noeviction",
             "--eviction-policy noeviction",
@@ -151,7 +145,7 @@ fn restore(node: &Diagnosis) -> Vec<Finding> {
         let (cause, remedy) = match &**reason {
             "missing_files" => (
                 "too few nodes have returned with their files",
-                "start all nodes within --repair-delay, and set --quorum to tolerate a missing one",
+                "after an upgrade, start all nodes within --repair-delay",
             ),
             "other_epoch" => (
                 "the files of other nodes show that they may have changed",
@@ -199,13 +193,8 @@ fn kept_files(node: &Diagnosis) -> Option<Finding> {
 /// passed.
 fn notes(nodes: &[Diagnosis]) -> Vec<String> {
     let mut notes = Vec::new();
-    if nodes.iter().all(|node| node.quorum > 1) {
-        notes.push("strict mode: only a quorum of nodes serves".into());
-    } else {
-        notes.push(
-            "default mode: every side of a partition serves, and can grant the same lock; see --quorum"
-                .into(),
-        );
+    if nodes[0].ring_members == 2 {
+        notes.push("two nodes stop serving while either is unreachable; run three".into());
     }
     if nodes.len() > 1 && nodes[0].zones == 1 {
         notes.push("all nodes are in one zone, so its loss would lose every key".into());
@@ -349,21 +338,20 @@ fn losses(nodes: &[Diagnosis]) -> Vec<Finding> {
         let places = by_node
             .values()
             .map(|loss| format!("{} on {}", wording::count(loss.slots, "slot"), loss.node_id));
-        let remedy = if cause == "merge" {
-            "keep --quorum at a majority, start new nodes with --join, and start none during a partition"
-        } else {
-            "stop one node at a time, or raise --copies; if the cause was a partition, keys that were not written during it return when it heals, and --quorum prevents the loss"
+        let share = nodes.iter().map(|node| node.lost_percent).reduce(f64::max);
+        let keys = match share.filter(|_| cause == "replicas") {
+            Some(percent) => format!("{percent}% of the keys"),
+            None => "keys".into(),
         };
 
         let problem = format!(
-            "keys were lost {} s ago, because {}: {}",
+            "{keys} were lost {} s ago, because {}: {}",
             age_s.unwrap_or_default(),
             wording::loss(cause),
             Vec::from_iter(places).join(", ")
         );
-        let remedy =
-            format!("sessions and locks may be gone; {remedy}; this finding lasts for an hour");
-        findings.push(finding(Critical, ("lost_keys", ""), problem, &remedy));
+        let remedy = "sessions and locks may be gone; stop one node at a time, or raise --copies; this finding lasts for an hour";
+        findings.push(finding(Critical, ("lost_keys", ""), problem, remedy));
     }
     findings
 }
@@ -464,7 +452,7 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
                 Critical,
                 ("no_quorum", name),
                 format!("{name} refuses its clients: {reason}"),
-                "fix the network or restart the missing nodes, but add no node while they may still run; if they are gone for good, send POST /admin/cluster/leave?node=NAME for each, and lower --quorum",
+                "fix the network or restart the missing nodes; if they are gone for good, run `shoal force` at one node, and lower --quorum if it is set",
             );
         }
 
@@ -548,23 +536,28 @@ fn find_problems(nodes: &[Diagnosis], now_ms: u64) -> Vec<Finding> {
         );
     }
 
-    let members = nodes
-        .iter()
-        .map(|node| node.ring_members)
-        .max()
-        .unwrap_or_default();
-    if let Some(quorum) = nodes
-        .iter()
-        .map(|node| node.quorum)
-        .find(|quorum| (1..=members / 2).contains(quorum))
-    {
+    let awaited = BTreeSet::from_iter(nodes.iter().flat_map(|node| &node.awaited));
+    if !awaited.is_empty() {
         report(
             Critical,
-            ("configuration", ""),
+            ("awaited", ""),
             format!(
-                "--quorum {quorum} is no majority of the {members} members, so both sides of a partition could serve"
+                "some keys are unavailable, because their only replicas are on {}",
+                wording::names(awaited)
             ),
-            &format!("set --quorum to a majority ({})", members / 2 + 1),
+            "restart those nodes; if they are gone for good, run `shoal force`, which loses the keys",
+        );
+    }
+
+    if let Some((node, error)) = nodes
+        .iter()
+        .find_map(|node| Some((&node.node_id, node.lifeline_error.as_ref()?)))
+    {
+        report(
+            Warning,
+            ("lifeline", node),
+            format!("{node} cannot tell a killed node from an unreachable one: {error}"),
+            "let the nodes connect to each other directly; until then, a failover takes 600 ms, and the cluster stops if half of the nodes are killed",
         );
     }
 
@@ -621,7 +614,13 @@ type Setting = fn(&Diagnosis) -> String;
 
 /// The settings that must match on all nodes. Each tuple is (severity, problem, getter, suggested
 /// fix).
-const MUST_MATCH: [(Severity, &str, Setting, &str); 6] = [
+const MUST_MATCH: [(Severity, &str, Setting, &str); 7] = [
+    (
+        Warning,
+        "eviction policy mismatch",
+        |node| node.eviction_policy.clone(),
+        "use the same --eviction-policy on all nodes; until then, all apply the strictest",
+    ),
     (
         Critical,
         "quorum mismatch",
@@ -670,8 +669,20 @@ const MUST_MATCH: [(Severity, &str, Setting, &str); 6] = [
 fn remedy_for(reason: &str) -> &'static str {
     let remedies = [
         (
-            "to return with",
-            "start the missing nodes; otherwise, the cluster starts without them after --repair-delay",
+            "--repair-delay",
+            "start the missing nodes in that time, or the cache starts empty and keeps its files",
+        ),
+        (
+            wording::START_OR_FORCE,
+            "check that those nodes run and are reachable; `shoal force` ends the wait",
+        ),
+        (
+            "to be admitted",
+            "if this lasts, run `shoal doctor` at that member, which names the nodes for which it waits",
+        ),
+        (
+            "their seeds",
+            "if this lasts, start the seeds that its peers name, or run `shoal force` at those peers",
         ),
         ("saved", "wait until all nodes have loaded their files"),
         ("--copies", "use the same --copies on all nodes"),
@@ -738,24 +749,6 @@ mod tests {
     #[test]
     fn healthy_cluster_has_no_findings() {
         assert_eq!(problems_with("copies", json!(2)), Vec::<String>::new());
-    }
-
-    #[test]
-    fn quorum_must_be_a_majority() {
-        let problems = |members: usize, quorum: usize| {
-            let mut node = node("a");
-            (node["ring_members"], node["quorum"]) = (json!(members), json!(quorum));
-            let findings = find_problems(&[serde_json::from_value(node).unwrap()], 0);
-            findings
-                .into_iter()
-                .map(|finding| finding.problem)
-                .collect::<String>()
-        };
-        assert_eq!(
-            [problems(3, 2), problems(2, 2), problems(4, 0)],
-            ["", "", ""]
-        );
-        assert!(problems(4, 2).starts_with("--quorum 2 is no majority of the 4 members"));
     }
 
     #[test]
@@ -839,6 +832,16 @@ mod tests {
                 "repair_stopped_slots",
                 json!(7),
                 "b has no free memory to repair 7 slots",
+            ),
+            (
+                "awaited",
+                json!(["c", "d"]),
+                "some keys are unavailable, because their only replicas are on c, d",
+            ),
+            (
+                "lifeline_error",
+                json!("NAT"),
+                "b cannot tell a killed node from an unreachable one: NAT",
             ),
             ("quorum", json!(2), "quorum mismatch: 0 on a; 2 on b"),
         ] {

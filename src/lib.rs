@@ -77,17 +77,18 @@
 //!
 //! # A node failure
 //!
-//! After 600 ms of silence, elections remove the node from its ISRs (`replication/control`), and
-//! requests go on. Its replicas are then replaced:
+//! At the end of its lifelines (`node/lifelines.rs`), or after 600 ms of silence, the other nodes agree on
+//! a view that drops the node from its groups (`replication/views`), and requests go on. Its replicas are
+//! then replaced:
 //!
 //! 1. The foca crate implements SWIM. It probes members and times out suspects
 //!    (`gossip/machine.rs`).
 //! 2. `gossip/machine/view.rs` classifies the member as dead, and `gossip/members.rs` records the
 //!    change. foca calls this state `Down`, and the APIs call it `unhealthy`.
-//! 3. Every node switches to the same new ring (`membership/ring_change.rs`).
+//! 3. The next view omits the member (`membership/agreement.rs`), so every node switches to the same ring.
 //!    [`ring::Ring::with_zones`] computes the new owners.
-//! 4. The new owners copy their slots (`replication-driver/transfer.rs`), and elections add them to
-//!    the ISRs.
+//! 4. The new owners copy their slots (`replication-driver/transfer.rs`), and further views add them
+//!    to the groups.
 //!
 //! [`replication`] specifies the protocol, and `CONTRIBUTING.md` explains where to add new code.
 

@@ -2,6 +2,10 @@
 
 use crate::types::Database;
 
+/// The remedy for any wait for other nodes, after a clause that names them.
+pub(crate) const START_OR_FORCE: &str =
+    "start them, or run `shoal force` if they are gone for good";
+
 /// Formats a size, such as `1.5 MiB`.
 pub(crate) fn size(bytes: f64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
@@ -60,6 +64,11 @@ pub(crate) fn count(amount: u64, noun: &str) -> String {
     format!("{amount} {noun}{}", if amount == 1 { "" } else { "s" })
 }
 
+/// Lists node IDs, such as `n1, n2`.
+pub(crate) fn names(nodes: impl IntoIterator<Item = impl ToString>) -> String {
+    Vec::from_iter(nodes.into_iter().map(|node| node.to_string())).join(", ")
+}
+
 /// Translates a member's `status` in the API to the word that the console and the docs use.
 pub(crate) fn status(status: &str, is_excluded: bool) -> &str {
     match status {
@@ -73,7 +82,6 @@ pub(crate) fn status(status: &str, is_excluded: bool) -> &str {
 pub(crate) fn loss(cause: &str) -> &str {
     match cause {
         "replicas" => "no replica was reachable",
-        "merge" => "two sides of a partition had accepted writes",
         "transaction" => "the outcome of a transaction was lost",
         other => other,
     }

@@ -1,7 +1,5 @@
-//! Partitions four nodes into two pairs for twenty seconds, then heals the partition.
-//!
-//! Both sides receive writes throughout, each to its own keys. The partition drops only the traffic
-//! between the two sides.
+//! Cuts off one of four nodes for twenty seconds, while the others receive writes. Then heals the
+//! partition.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -10,7 +8,6 @@ use std::time::{Duration, Instant};
 use shoal_kit::load::name;
 use shoal_kit::net::{Direction, Net, NetOptions, is_in_private_network};
 use shoal_kit::node::{Node, key_path};
-use shoal_types::Slot;
 
 use super::{Checks, TIMEOUT};
 
@@ -18,7 +15,7 @@ const PARTITION_DURATION: Duration = Duration::from_secs(20);
 const ONE_RING_WITHIN: Duration = Duration::from_secs(5);
 const CONVERGED_WITHIN: Duration = Duration::from_secs(15);
 const KEYS: usize = 200;
-const SIDES: [[usize; 2]; 2] = [[1, 3], [2, 4]];
+const VICTIM: usize = 4;
 
 pub(super) fn run() -> Vec<String> {
     if !is_in_private_network("partition") {
@@ -50,38 +47,23 @@ pub(super) fn run() -> Vec<String> {
     for key in 0..KEYS {
         write(1 + key % 4, key, "before");
     }
-    let may_miss = Vec::from_iter((0..KEYS).map(|key| may_lose(&net, key)));
 
-    for (left, right) in SIDES[0]
-        .iter()
-        .flat_map(|left| SIDES[1].map(|right| (*left, right)))
-    {
-        net.drop_packets(left, Direction::Both, &[], right);
+    for peer in 1..VICTIM {
+        net.drop_packets(VICTIM, Direction::Both, &[], peer);
     }
 
     let until = Instant::now() + PARTITION_DURATION;
-    let (mut written, mut iteration) = ([0, 0], 0);
+    let mut written = 0;
     while Instant::now() < until {
-        let key = iteration * 7 % KEYS;
-        let side = key % 2;
-        write(
-            SIDES[side][iteration / 2 % 2],
-            key,
-            &format!("{side} {iteration}"),
-        );
-        written[side] += 1;
-        iteration += 1;
+        write(1 + written % 3, written * 7 % KEYS, &written.to_string());
+        written += 1;
         sleep(Duration::from_millis(5));
     }
 
-    println!(
-        "  {} writes on the left side and {} on the right during the partition",
-        written[0], written[1]
-    );
-    checks.check(
-        written[0] > KEYS && written[1] > KEYS,
-        "both sides accept writes",
-    );
+    println!("  {written} writes during the partition");
+    checks.check(written > KEYS, "the majority accepts writes");
+    let refusal = cluster[VICTIM].get(&key_path(&name(0)));
+    checks.check(refusal.status == 503, "the minority serves no key");
 
     net.clear_rules();
     let healed = Instant::now();
@@ -97,11 +79,7 @@ pub(super) fn run() -> Vec<String> {
     let reads = (0..KEYS).flat_map(|key| cluster.running().map(move |node| (key, node)));
     let is_stale = |(key, node): &(usize, &Node)| {
         let response = node.get(&key_path(&name(*key)));
-        if response.status == 404 {
-            !may_miss[*key]
-        } else {
-            response.header("etag") != Some(&newest[key])
-        }
+        response.header("etag") != Some(&newest[key])
     };
     let stale = reads.filter(is_stale).count();
 
@@ -119,23 +97,8 @@ pub(super) fn run() -> Vec<String> {
         converged <= CONVERGED_WITHIN,
         "replicas converge within 15 s",
     );
-    checks.check(
-        stale == 0,
-        "each key has its last value, unless its side has lost the merge",
-    );
+    checks.check(stale == 0, "each key has its last value");
     checks.0
-}
-
-/// Returns whether the side that writes `key` can lose the merge of its slot: it has no replica, or
-/// the other side writes to the slot too.
-fn may_lose(net: &Net, key: usize) -> bool {
-    let side = key % 2;
-    let owners = net.cluster.owners_of(&name(key));
-    let slot = |key| Slot::of(name(key).as_bytes());
-    !SIDES[side]
-        .iter()
-        .any(|number| owners.contains(&net.cluster[*number].id))
-        || (0..KEYS).any(|other| other % 2 != side && slot(other) == slot(key))
 }
 
 fn etag(node: &Node, path: &str) -> Option<String> {

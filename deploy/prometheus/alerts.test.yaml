@@ -8,7 +8,7 @@ tests:
       - {series: 'up{job="shoal", instance="a"}', values: 1x60}
       - {series: 'shoal_joined{job="shoal", node="a"}', values: 1x60}
       - {series: 'shoal_below_quorum{job="shoal", node="a"}', values: 0x60}
-      - {series: 'shoal_lost_slots_total{job="shoal", node="a", cause="merge"}', values: 8x60}
+      - {series: 'shoal_lost_slots_total{job="shoal", node="a", cause="transaction"}', values: 8x60}
       - {series: 'shoal_ring_info{job="shoal", node="a", ring="00ff"}', values: 1x60}
       - {series: 'shoal_ring_info{job="shoal", node="b", ring="00ff"}', values: 1x60}
       - {series: 'shoal_members{job="shoal", node="a", status="healthy"}', values: 3x60}

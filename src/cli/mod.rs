@@ -13,6 +13,7 @@ mod demo;
 mod doctor;
 mod environment;
 mod flush;
+mod force;
 mod generate;
 mod get;
 mod health;
@@ -66,7 +67,7 @@ const VERSION: &str = concat!(
 #[command(name = "shoal", version = VERSION, arg_required_else_help = true)]
 #[command(
     after_help = "Exit codes: 0 success, 1 not found or rejected, 2 usage error, 3 node unreachable.\n\n\
-    Examples:\n  shoal demo\n  shoal node --listen 127.0.0.1:8001 --id node1\n  \
+    Examples:\n  shoal demo\n  shoal node --listen 127.0.0.1:8001 --id node1 --join 127.0.0.1:8002\n  \
     shoal node --listen 127.0.0.1:8002 --id node2 --join 127.0.0.1:8001\n  \
     shoal put greeting hello && shoal get greeting --node 127.0.0.1:8002"
 )]
@@ -79,7 +80,7 @@ pub struct Cli {
 enum Command {
     /// Run a node
     #[command(
-        after_help = "Examples:\n  shoal node --listen 127.0.0.1:8001 --id node1\n  \
+        after_help = "Examples:\n  shoal node --listen 127.0.0.1:8001 --id node1 --join 127.0.0.1:8002\n  \
         shoal node --listen 127.0.0.1:8002 --id node2 --join 127.0.0.1:8001\n  \
         shoal node --listen 0.0.0.0:8001 --advertise 10.0.0.5:8001 --join cache.internal:8001 \
         --cluster-secret-file secret"
@@ -164,6 +165,11 @@ enum Command {
     /// Decommission a node: hand off its entries, leave the cluster and stop
     #[command(after_help = "Example:\n  shoal leave --node 127.0.0.1:8002")]
     Leave(Target),
+    /// Stop waiting for nodes that are gone for good. Keys that only they had are lost, and all keys
+    /// if most nodes are gone. Replies can be wrong if one of them still runs, or returns with its
+    /// --data-dir
+    #[command(after_help = "Example:\n  shoal force --node 127.0.0.1:8002")]
+    Force(Target),
     /// Reload a node's configuration file, secrets, certificates and API keys
     #[command(after_help = "Example:\n  shoal reload --node 127.0.0.1:8002")]
     Reload(Target),
@@ -309,6 +315,7 @@ async fn run(command: Command, settings: &Settings) -> ExitCode {
         Command::Doctor(target) => doctor::run(&target).await,
         Command::Reload(target) => reload::run(&target).await,
         Command::Leave(target) => leave::run(&target).await,
+        Command::Force(target) => force::run(&target).await,
         Command::Init(args) => init::run(&args).await,
         Command::Secret => secret::run().await,
         Command::Key(args) => key::run(args).await,

@@ -1,6 +1,7 @@
 //! `shoal node`: runs a node until a signal stops it.
 
-use std::process::ExitCode;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use super::systemd;
 use crate::config::{Config, MemoryFlags, MemoryLimits, NodeArgs};
 use crate::membership::Stop;
 use crate::node::Node;
+use crate::replication::views::Cause;
 use crate::runtime::{AvailableMemory, NodeClock, Threads, critical, open_files_max};
 use crate::security::{OpenTo, Security};
 use crate::server;
@@ -25,6 +27,11 @@ use crate::telemetry::{self, Logs, Traces};
 /// Signals within this time are one request to stop. `timeout` and systemd send theirs both to a
 /// process and to its group, and a wrapper forwards them too.
 const REPEATED_SIGNAL_TIME: Duration = Duration::from_secs(1);
+
+/// Is set for a process whose predecessor has started over with entries.
+const HAS_LOST_KEYS: &str = "_SHOAL_HAS_LOST_KEYS";
+/// Set for a process whose predecessor has started over because of `shoal force`.
+const IS_FORCED: &str = "_SHOAL_IS_FORCED";
 
 pub(super) fn run(
     args: &NodeArgs,
@@ -77,13 +84,24 @@ async fn serve(
         started.node().store().set_heap(heap);
     }
 
+    if std::env::var_os(IS_FORCED).is_some() {
+        started.node().lifecycle().record_force();
+    }
+
+    // Only the end of the process may close a lifeline without resetting it.
+    std::mem::forget(started.node().lifelines.clone());
+
     let stop = tokio::select! {
         stop = started.stop_requested() => stop,
         () = stop_requested => Stop::Leave,
         never = systemd::notify_loop(started.node()) => match never {},
         never = memory.follow(&started) => match never {},
+        never = report_lost_keys(started.node()) => match never {},
         never = reload::reload_loop(&started, logs, settings, hangup) => match never {},
     };
+    if let Stop::StartOver(cause) = stop {
+        return start_over(started, cause, logs).await;
+    }
     systemd::stopping();
 
     if let Stop::Fatal(reason) = stop {
@@ -104,6 +122,43 @@ async fn serve(
             ExitCode::FAILURE
         }
     }
+}
+
+/// Replaces this process by a new one with the same arguments. Returns only if that fails.
+async fn start_over(server: server::Server, cause: Cause, logs: &Logs) -> ExitCode {
+    let is_forced = cause == Cause::NoQuorum && server.node().lifecycle().is_just_forced();
+    let entries = match server.start_over(cause).await {
+        Ok(entries) => entries,
+        Err(error) => {
+            return fail(&format!(
+                "--data-dir: cannot rename the saved file: {error}"
+            ));
+        }
+    };
+
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(arguments.next().unwrap_or_default());
+    command
+        .args(arguments)
+        .env_remove(HAS_LOST_KEYS)
+        .env_remove(IS_FORCED);
+    if is_forced {
+        command.env(IS_FORCED, "1");
+    }
+    if entries > 0 {
+        command.env(HAS_LOST_KEYS, "1");
+    }
+    logs.flush();
+    fail(&format!("cannot start over: {}", command.exec()))
+}
+
+/// Reports the keys that this process's predecessor has dropped, once other nodes can hear of it.
+async fn report_lost_keys(node: &Node) -> ! {
+    if std::env::var_os(HAS_LOST_KEYS).is_some() {
+        node.lifecycle().joined().await;
+        node.replicas.report_start_over();
+    }
+    std::future::pending().await
 }
 
 /// Waits for a further signal that ends a graceful shutdown. A node that saves never ends that way:

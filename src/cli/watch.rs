@@ -172,9 +172,10 @@ pub(super) fn render(event: &Event, zone: &TimeZone) -> Vec<String> {
             }
         }
         "keys_lost" => format!(
-            "{} lost keys in {}, because {}",
+            "{} lost keys in {} ({}% of all), because {}",
             reporter(),
             count(data["slots"].as_u64(), "slot"),
+            data["percent"].as_f64().unwrap_or_default(),
             output::loss(text(data, "cause"))
         ),
         other => format!("{other} {data}"),

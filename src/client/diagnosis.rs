@@ -78,13 +78,21 @@ pub struct Diagnosis {
     /// Why this node is incompatible with one of its `--join` nodes. `None` if no incompatibility
     /// was found.
     pub incompatible: Option<String>,
-    /// The node's `--quorum`. From 2 on, it is in strict mode.
+    /// The node's `--quorum`.
     pub quorum: usize,
-    /// How far the node is below its quorum. `None` if it has the quorum.
+    /// Why the node lacks its quorum. `None` if it has the quorum.
     pub no_quorum: Option<String>,
     /// The keys that the cluster has lost in the last hour, as far as the node knows.
     #[serde(default)]
     pub losses: Vec<Loss>,
+    /// The share of all keys that have lost their replicas in that time.
+    #[serde(default)]
+    pub lost_percent: f64,
+    /// The dead nodes for which some slots wait.
+    #[serde(default)]
+    pub awaited: Vec<String>,
+    /// Why the node would not notice at once that another's process has ended.
+    pub lifeline_error: Option<String>,
     /// What has become of the file in `--data-dir` at the node's start. `None` if it had none.
     pub restore: Option<RestoreReport>,
     /// The files in the node's data directory that a start could not use, the oldest first.
@@ -155,7 +163,7 @@ pub struct Diagnosis {
 pub struct Loss {
     /// The node's ID.
     pub node_id: String,
-    /// `replicas`, `merge` or `transaction`.
+    /// `replicas` or `transaction`.
     pub cause: String,
     /// The number of slots that have lost keys.
     pub slots: u64,

@@ -192,6 +192,21 @@ impl NodeClient {
         self.command("/admin/cluster/leave").await
     }
 
+    /// Declares the nodes gone for which this one waits, and returns their IDs. Replies can be wrong
+    /// if one of them still runs.
+    ///
+    /// # Errors
+    /// See [`ClientError`](super::ClientError). The node refuses if it waits for none.
+    pub async fn force(&self) -> Result<Vec<String>> {
+        #[derive(Deserialize)]
+        struct Forced {
+            gone: Vec<String>,
+        }
+        let call = Call::new(Method::POST, "/admin/cluster/force", JSON);
+        let response = self.call(&call).await?;
+        response.json::<Forced>().map(|forced| forced.gone)
+    }
+
     /// Reloads the node's configuration, secrets, certificates and API keys. Returns the node's ID.
     ///
     /// # Errors

@@ -101,9 +101,8 @@ pub struct NodeArgs {
     /// several addresses, all of them are tried [default: none, which starts a new cluster]
     #[arg(long, value_name = "ADDR", env = "SHOAL_JOIN")]
     pub join: Vec<List<NodeAddress>>,
-    /// Time to wait for the --join nodes before starting a new cluster without them: 1s to 1h. If
-    /// --quorum is not set, make this longer than the DNS cache TTL of the --join host names.
-    /// Otherwise, stale DNS records can cause nodes to start separate clusters
+    /// How long a --join node must refuse connections before the others start a cluster without it:
+    /// 1s to 1h. If DNS can omit starting nodes, set --quorum, or make this longer than its cache TTL
     #[arg(
         long,
         value_name = "DURATION",
@@ -111,9 +110,8 @@ pub struct NodeArgs {
         env = "SHOAL_JOIN_TIMEOUT"
     )]
     pub join_timeout: JoinTimeout,
-    /// Minimum number of running nodes. Set this to a majority of the nodes for strict mode, in
-    /// which no reply is wrong: a node that sees fewer is not ready, and refuses its clients. With
-    /// 0 or 1, every side of a network partition serves
+    /// Minimum number of members: fewer nodes neither start a cluster nor serve clients. A majority
+    /// of the members is required in any case
     #[arg(long, value_name = "N", default_value = "0", env = "SHOAL_QUORUM")]
     pub quorum: QuorumSize,
     /// Cluster name. Nodes with a different cluster name are ignored
@@ -130,8 +128,7 @@ pub struct NodeArgs {
     pub copies: Copies,
     /// Time to wait for a missing node before evicting entries to replace its replicas: 0s to 1h.
     /// Until then, repair uses only free memory, so a restart evicts nothing. The shoal leave
-    /// command skips the delay. With --data-dir, a cluster that starts again also waits this long
-    /// for its former members
+    /// command skips the delay. After this time, slots whose replicas are all silent restart empty
     #[arg(
         long,
         value_name = "DURATION",

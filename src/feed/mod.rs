@@ -218,7 +218,7 @@ impl Feed {
     }
 
     fn primaries(&self, slots: &SlotSet) -> BTreeMap<Instance, SlotSet> {
-        // Grouping the slot table is expensive while elections run.
+        // Grouping the slot table is expensive while slots move.
         if slots.is_empty() {
             return BTreeMap::new();
         }

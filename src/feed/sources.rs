@@ -86,7 +86,7 @@ impl Sources {
         let source = self.members.entry(member).or_default();
         let has_all = match source.state {
             State::Followed { .. } => reply.is_continuous,
-            _ => !reply.has_committed || is_injected("newcomer-is-trusted"),
+            _ => !reply.has_committed,
         };
         let is_loss = |change: &Change| matches!(change, Change::Lost(_));
         self.is_complete &= has_all && !reply.changes.iter().any(is_loss);

@@ -1,7 +1,7 @@
 //! A client that is blocked in a pop, and its place in the queues of this node's waiters.
 //!
 //! A waiter *probes* a key, which is a read, and pops only if an element is due to it. An empty pop
-//! would be a write, for which a merge deletes the key. Only the first waiter of a queue watches
+//! would be a write, which every replica must acknowledge. Only the first waiter of a queue watches
 //! its key, so a push wakes one client and not all.
 //!
 //! Invariant: the first waiter of each queue watches the key, or is about to probe it.

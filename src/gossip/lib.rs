@@ -99,7 +99,7 @@ impl Detection {
             max_packet_size: NonZeroUsize::MIN.saturating_add(PAYLOAD_BYTES_MAX - 1),
             notify_down_members: true,
             periodic_announce: every(Duration::from_secs(30), 1),
-            // Keep trying to contact dead members, so that the cluster merges after a network
+            // Keep trying to contact dead members, so that they rejoin after a network
             // partition heals. Otherwise each side would continue to consider the other side dead.
             periodic_announce_to_down_members: every(Duration::from_secs(1), 2),
             periodic_gossip: every(gossip, 3),
@@ -233,6 +233,24 @@ impl Gossip {
         let (reply, list) = oneshot::channel();
         self.send(Command::List(reply)).await;
         list.await.unwrap_or_default()
+    }
+
+    /// Returns whether a node at `address` echoes a datagram of any size `within` that time.
+    pub async fn answers(&self, address: SocketAddr, within: Duration) -> bool {
+        let mut events = self.events.subscribe();
+        self.send(Command::Challenge(address)).await;
+        let echoed = async {
+            loop {
+                match events.recv().await {
+                    Ok(GossipEvent::Echoed { address: from, .. }) if from == address => {
+                        return true;
+                    }
+                    Err(broadcast::error::RecvError::Closed) => return false,
+                    _ => {}
+                }
+            }
+        };
+        timeout(within, echoed).await.unwrap_or(false)
     }
 
     /// Checks whether datagrams can reach `address` and come back. Tries both small and

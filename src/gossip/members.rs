@@ -194,6 +194,13 @@ impl Members {
         self.members.get(node_id)
     }
 
+    /// Adds a member that the failure detector has not seen, or has forgotten, unless its ID is in use.
+    pub fn add_unknown(&mut self, member: Member) {
+        if !self.leaving.contains_key(&member.node_id) {
+            self.members.entry(member.node_id.clone()).or_insert(member);
+        }
+    }
+
     /// Counts the members in the view by status.
     #[must_use]
     pub fn counts(&self) -> Counts {

@@ -10,7 +10,8 @@ use hyper::header::CONTENT_TYPE;
 
 use super::shared::error::{ApiError, excerpt};
 use super::shared::paths::{
-    ADMIN_METRICS, BATCH, EVENTS, LEAVE, METRICS, OPENAPI, PREFIX, REBALANCE, RELOAD, RING, TOKEN,
+    ADMIN_METRICS, BATCH, EVENTS, FORCE, LEAVE, METRICS, OPENAPI, PREFIX, REBALANCE, RELOAD, RING,
+    TOKEN,
 };
 use super::shared::response;
 use super::shared::state::HttpEdge;
@@ -79,6 +80,7 @@ fn admin_api() -> Router<HttpEdge> {
     let profiles = Arc::new(admin::profiles::Profiles::default());
     Router::new()
         .route("/admin/cluster", get(admin::cluster::cluster))
+        .route(FORCE, post(admin::cluster::force))
         .route(LEAVE, post(admin::cluster::leave))
         .route(REBALANCE, post(admin::cluster::rebalance))
         .route("/admin/diagnosis", get(admin::diagnosis::serve))

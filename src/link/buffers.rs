@@ -24,7 +24,7 @@ const BATCH_BYTES: usize = 256 << 10;
 
 /// A queue of frames waiting to be written. Large values are queued by reference instead of being
 /// copied.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FrameQueue {
     /// The queued large frames, in order. A frame is large if its values add up to more than
     /// `BULK_BYTES`.
@@ -34,7 +34,7 @@ pub(super) struct FrameQueue {
     rest: BytesMut,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct LargeFrame {
     /// Holds the preceding small frames, followed by this frame. This frame's values are kept in
     /// `values`.

@@ -150,7 +150,7 @@ impl LinkConfig {
     }
 
     /// Returns a future that completes the next time the secrets or certificates change.
-    pub(super) fn security_change(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub fn security_change(&self) -> impl Future<Output = ()> + Send + use<> {
         let keyring = self.keyring.clone().map(|mut keyring| {
             keyring.mark_unchanged();
             keyring

@@ -162,12 +162,12 @@ pub(super) struct Established {
 }
 
 impl<'a> Initiator<'a> {
-    /// Starts a handshake, and returns its HTTP request. `channel` is the TLS channel binding, if
-    /// any.
+    /// Starts a handshake, and returns its HTTP request. `lane` is the value of [`Lane::HEADER`], and
+    /// `channel` the TLS channel binding, if any.
     pub(super) fn new(
         config: &'a LinkConfig,
         target: Target<'a>,
-        lane: Lane,
+        lane: &'static str,
         channel: Option<&Hash>,
     ) -> (Initiator<'a>, String) {
         let nonce = OwnNonce::new(&config.nonces);
@@ -179,7 +179,7 @@ impl<'a> Initiator<'a> {
             (RING_HEADER, config.ring.to_string()),
             (FRAME_HEADER, config.frame_bytes_max().to_string()),
             (PROTOCOLS_HEADER, config.protocols.to_string()),
-            (Lane::HEADER, lane.as_str().into()),
+            (Lane::HEADER, lane.into()),
             (FROM_HEADER, config.me.to_string()),
             (TO_HEADER, target.to_string()),
             (NONCE_HEADER, encode_hash(nonce.as_hash())),

@@ -11,6 +11,8 @@
 //!
 //! [`Pool::call`] waits for a reply. [`Pool::send`] sends an ordered stream of one-way requests.
 //!
+//! A [`Lifeline`] is a separate connection, whose orderly end proves the death of its node.
+//!
 //! If a node cannot reach a peer directly, another member (a relay) can forward the node's
 //! requests. Invariant: a request passes through at most one relay.
 
@@ -27,6 +29,7 @@ mod frame;
 pub mod fuzz;
 mod handshake;
 mod identity;
+mod lifeline;
 mod liveness;
 mod memory;
 mod message;
@@ -56,6 +59,7 @@ pub use self::handshake::{
     until_revoked,
 };
 pub use self::identity::{Nonces, PeerIdentity, Target};
+pub use self::lifeline::{LIFELINE, Lifeline, NoProof, watch_lifeline};
 pub use self::memory::FrameMemory;
 pub use self::message::{Carries, Lane, LinkReply, Message};
 pub use self::packet::{Packet, PacketError};

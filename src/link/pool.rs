@@ -53,6 +53,11 @@ impl<M: Message> Pool<M> {
         }
     }
 
+    /// The settings of the connections.
+    pub fn config(&self) -> &LinkConfig {
+        &self.config
+    }
+
     /// The runtimes that the connections run on.
     pub fn threads(&self) -> &Threads {
         &self.config.threads

@@ -16,13 +16,13 @@ use futures_util::FutureExt;
 use shoal_runtime::spawn_critical;
 use shoal_security::Encryptor;
 use shoal_telemetry::{Metrics, traces};
-use shoal_types::{UptimeMs, is_injected};
+use shoal_types::UptimeMs;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::buffers::{FrameQueue, Inbox};
-use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX, SILENCE_TIMEOUT};
+use super::config::{BULK_BYTES, LinkConfig, ONE_WAY_ID, OUTSTANDING_MAX};
 use super::frame::{Frame, FrameError, Tag};
 use super::handshake::Ciphers;
 use super::memory::{Flow, FrameMemory, Reservation, SmallWrite};
@@ -184,7 +184,7 @@ pub async fn serve<S: Service>(
         }
         connection.flush(&mut stream, metrics).await?;
 
-        // A transfer or a burst of elections can keep the socket readable for seconds.
+        // A transfer or a burst of writes can keep the socket readable for seconds.
         if lane != Lane::Requests && clock.now().ms() > connection.now {
             tokio::task::yield_now().await;
         }
@@ -266,12 +266,7 @@ impl<S: Service> ServerConnection<S> {
 
         let is_small_write =
             self.lane == Lane::Requests && !info.is_idempotent && tag.id != ONE_WAY_ID;
-        // After this long, the sender may have given up, and run the write on its own side of a
-        // partition.
-        let is_late = Duration::from_millis(delay_ms.into()) >= SILENCE_TIMEOUT
-            && !is_injected("late-write-runs");
-        let small_write =
-            is_small_write.then(|| self.memory.admit_small_write(bytes).filter(|_| !is_late));
+        let small_write = is_small_write.then(|| self.memory.admit_small_write(bytes));
         if let Some(None) = small_write {
             return self.send_reply(info, &LinkReply::RetryOnBulk.into());
         }

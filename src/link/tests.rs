@@ -3,6 +3,7 @@
 mod authentication;
 mod calls;
 mod failures;
+mod lifelines;
 mod message;
 mod one_way;
 mod relay;

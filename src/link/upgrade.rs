@@ -44,12 +44,22 @@ pub(super) async fn upgrade(
     lane: Lane,
     config: &LinkConfig,
 ) -> Result<Upgraded, LinkError> {
+    upgrade_as(target, lane, lane.as_str(), config).await
+}
+
+/// The same for a connection that has the socket options of `lane`, and announces itself as `name`.
+pub(super) async fn upgrade_as(
+    target: Target<'_>,
+    lane: Lane,
+    name: &'static str,
+    config: &LinkConfig,
+) -> Result<Upgraded, LinkError> {
     let address = target.address;
     let io_error = |error: io::Error| LinkError::unreachable(address, error.to_string());
     let (mut stream, session) = connect(address, lane, config).await?;
 
     let channel = session.as_ref().map(Session::channel_binding);
-    let (initiator, request) = Initiator::new(config, target, lane, channel);
+    let (initiator, request) = Initiator::new(config, target, name, channel);
     stream
         .write_all(request.as_bytes())
         .await

@@ -152,13 +152,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         let member = self.members().get(node_id).cloned().ok_or_else(unknown)?;
 
         if member.status == Status::Unhealthy {
-            return self
-                .lifecycle
-                .gossip
-                .forget(node_id.clone())
-                .await
-                .then_some(())
-                .ok_or_else(unknown);
+            return self.forget(node_id).await.then_some(()).ok_or_else(unknown);
         }
 
         self.call(
@@ -168,6 +162,11 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         )
         .await?;
         Ok(())
+    }
+
+    /// Drops a dead member from the member lists of all nodes. Returns whether gossip has it as dead.
+    pub(crate) async fn forget(&self, node_id: &NodeId) -> bool {
+        self.lifecycle.gossip.forget(node_id.clone()).await
     }
 
     /// Tests TCP and UDP connectivity to every other member and returns the problems found. Takes

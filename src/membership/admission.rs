@@ -1,13 +1,8 @@
 //! Admission: decides when this node may start serving requests.
 //!
-//! A node is *admitted* in one of two ways:
-//! - It joins a cluster. The join is complete when an admitted member with the same ring answers
-//!   its heartbeat.
-//! - It *bootstraps*, that is, starts a new cluster. A node bootstraps only if it finds no existing
-//!   cluster and has enough peers to meet its quorum.
-//!
-//! A node with a [`SavedFile`] holds up the start of a cluster until it is ready, and does not join
-//! one that is stopping.
+//! A node is *admitted* once a view has made it a member, of a running cluster or of a new one. It
+//! offers to *bootstrap*, that is, to found a cluster, only if it finds no sign of an existing one and has
+//! enough peers to meet its quorum. A node that loads its file holds that up.
 //!
 //! [`super::join`] contacts the seeds; this module only evaluates the results.
 //!
@@ -25,10 +20,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
 use super::lifecycle::Lifecycle;
-use super::message::{Admission, JoinResult, Readiness};
-use super::{Membership, MembershipError};
+use super::message::{Admission, JoinResult};
+use super::seeds::Seeds;
+use super::{Dependents, Membership, MembershipError};
 use crate::link::Message;
-use crate::types::is_injected;
+use crate::replication::views::Input;
 
 /// How long a node waits before it starts a new cluster, if it has no seeds or all of them are
 /// starting too. If they have just restarted, their former cluster should find them within this
@@ -38,6 +34,8 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a seed that has failed to join through this node is not called. It tries again sooner.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long an operator's word that nodes are gone holds for the node's next process.
+const FORCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a starting node checks whether it should start a new cluster.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
@@ -61,19 +59,10 @@ struct State {
     /// The seeds that have asked to join, but could not be reached, and when.
     refused: BTreeMap<SocketAddr, Instant>,
     verdict: Verdict,
-    file: SavedFile,
-}
-
-/// How far a starting node is with the file from its last run.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum SavedFile {
-    /// It has none.
-    #[default]
-    Absent,
-    /// No cluster may start yet, for this reason.
-    Waiting(String),
-    /// It can restore its replicas.
-    Ready,
+    /// What this node still does with the file from its last run.
+    restoring: Option<String>,
+    /// When an operator has last declared the absent nodes gone, and so the absent seeds.
+    forced_at: Option<Instant>,
 }
 
 /// The results of one round of join attempts across all seeds.
@@ -98,7 +87,8 @@ impl JoinRound {
         if results().any(|result| matches!(result, JoinResult::Accepted(_))) {
             return None;
         }
-        let from_nodes = results().filter(|result| !matches!(result, JoinResult::Absent(_)));
+        let from_nodes = results()
+            .filter(|result| !matches!(result, JoinResult::Absent(_) | JoinResult::Silent(_)));
         let reason = from_nodes.chain(results()).find_map(JoinResult::reason);
         reason.or(self.unresolved.first().map(String::as_str))
     }
@@ -119,7 +109,7 @@ impl JoinRound {
             .iter()
             .filter_map(|(address, result)| match result {
                 Some(JoinResult::Accepted(advertised)) => Some(*advertised),
-                Some(JoinResult::Absent(_)) | None => Some(*address),
+                Some(JoinResult::Absent(_) | JoinResult::Silent(_)) | None => Some(*address),
                 Some(_) => None,
             })
     }
@@ -147,7 +137,7 @@ struct Bootstrapper {
     ready_at: Option<Instant>,
     /// Why an existing cluster rejected this node's ring settings. After a rejection, this node
     /// never starts a new cluster, even if the existing one stops responding. The two clusters
-    /// could never merge, because their settings would differ.
+    /// could never unite, because their settings would differ.
     rejected: Option<String>,
 }
 
@@ -183,6 +173,8 @@ enum Verdict {
     AwaitRestore(SocketAddr),
     /// This node is ready to start a new cluster, but is waiting for its peers to become ready too.
     AwaitPeers,
+    /// This node is ready to start a new cluster, but not all of its seeds are, for this reason.
+    AwaitSeeds(String),
     /// Start a new cluster, either alone or with the other nodes that are starting.
     Bootstrap,
 }
@@ -205,10 +197,6 @@ impl Bootstrapper {
     }
 
     fn evaluate(&mut self, observation: &Observation<'_>, now: Instant) -> Verdict {
-        if is_injected("hasty-bootstrap") {
-            return Verdict::Bootstrap;
-        }
-
         let mut incompatible = observation
             .round
             .into_iter()
@@ -267,7 +255,7 @@ impl Bootstrapper {
             self.ready_at = None;
             let reason = round.failure().unwrap_or("no member found yet");
             return Verdict::Join(format!(
-                "{reason}; this node will start a new cluster if no member responds for {} s",
+                "{reason}; this node will try to start a new cluster if no member responds for {} s",
                 timeout.as_secs()
             ));
         }
@@ -325,7 +313,7 @@ fn possible_member(observation: &Observation<'_>) -> Option<String> {
         .iter()
         .find_map(|(address, admission)| match admission {
             Some(Admission::Admitted) => Some(format!(
-                "{address} is a cluster member, but its ring does not match this node's ring yet"
+                "waiting to be admitted by the cluster of {address}, which needs a quorum for that"
             )),
             None => Some(format!(
                 "{address} is a member according to gossip, but has not responded over TCP"
@@ -400,15 +388,19 @@ impl Lifecycle {
         if self.is_admitted() {
             return None;
         }
-        let State { verdict, file, .. } = &*self.admission.state.lock();
-        Some(match (file, verdict) {
-            (SavedFile::Waiting(restore), Verdict::Join(join)) => format!("{restore}; {join}"),
-            (SavedFile::Waiting(reason), _) | (_, Verdict::Join(reason)) => reason.clone(),
+        let State {
+            verdict, restoring, ..
+        } = &*self.admission.state.lock();
+        Some(match (restoring, verdict) {
+            (Some(restore), Verdict::Join(join)) => format!("{restore}; {join}"),
+            (Some(reason), _) | (_, Verdict::Join(reason) | Verdict::AwaitSeeds(reason)) => {
+                reason.clone()
+            }
             (_, Verdict::AwaitRestore(peer)) => {
                 format!("waiting for {peer}, which is restoring its saved replicas")
             }
             (_, Verdict::AwaitPeers | Verdict::Bootstrap) => {
-                "this node is about to start a new cluster with its peers".into()
+                "this node starts a new cluster once its peers have heard from their seeds".into()
             }
         })
     }
@@ -438,11 +430,9 @@ impl Lifecycle {
         if self.is_admitted() {
             return Admission::Admitted;
         }
-        let is_stopping = self.is_stopping();
-        let State { verdict, file, .. } = &*self.admission.state.lock();
-        match (file, verdict) {
-            (SavedFile::Waiting(_), _) => Admission::Restoring,
-            (SavedFile::Ready, _) if is_stopping => Admission::Restoring,
+        let state = self.admission.state.lock();
+        match (&state.restoring, &state.verdict) {
+            (Some(_), _) => Admission::Restoring,
             (_, Verdict::Join(_)) => Admission::Joining,
             _ => Admission::Bootstrapping,
         }
@@ -453,18 +443,25 @@ impl Lifecycle {
         !self.is_admitted() && !matches!(self.admission.state.lock().verdict, Verdict::Join(_))
     }
 
-    pub(crate) fn set_saved_file(&self, file: SavedFile) {
-        self.admission.state.lock().file = file;
+    /// Says what this node still does with its file, if anything.
+    pub(crate) fn set_restoring(&self, activity: Option<String>) {
+        self.admission.state.lock().restoring = activity;
     }
 
-    /// Joins the cluster of an admitted member. That costs this node its file, which is only worth it
-    /// if both go on running.
-    pub(super) fn join_member(&self, readiness: Readiness) {
-        let has_file = || self.admission.state.lock().file != SavedFile::Absent;
-        let is_stopping = self.is_stopping() || readiness == Readiness::Stopping;
-        if !(is_stopping && has_file()) {
-            self.admit();
-        }
+    /// Returns whether this node would start a cluster, but for its absent seeds.
+    pub(crate) fn awaits_seeds(&self) -> bool {
+        !self.is_admitted() && matches!(self.admission.state.lock().verdict, Verdict::AwaitSeeds(_))
+    }
+
+    /// Notes that an operator has declared the absent nodes gone.
+    pub(crate) fn record_force(&self) {
+        self.admission.state.lock().forced_at = Some(Instant::now());
+    }
+
+    /// Returns whether that is so recent that it also holds after this node has started over.
+    pub(crate) fn is_just_forced(&self) -> bool {
+        let forced_at = self.admission.state.lock().forced_at;
+        forced_at.is_some_and(|at| at.elapsed() < FORCE_TIMEOUT)
     }
 
     /// Marks this node as having joined or started a cluster. This cannot be undone.
@@ -492,13 +489,15 @@ impl<M: Message> Membership<M> {
 
     /// Periodically decides whether to start a new cluster, until this node has joined or started
     /// one.
-    pub(super) async fn admission_loop(&self) {
+    pub(super) async fn admission_loop(&self, dependents: &impl Dependents) {
         let mut bootstrapper = Bootstrapper::new(
             !self.config.join.is_empty(),
             self.config.join_timeout,
             Instant::now(),
         );
         let mut resumed_at = self.resumed_at();
+        let mut seeds = Seeds::default();
+        let mut reported = None;
 
         while !self.lifecycle.is_admitted() {
             // A stalled process hears from no member, so the stall must not count toward the
@@ -507,13 +506,31 @@ impl<M: Message> Membership<M> {
                 (bootstrapper.member_seen_at, bootstrapper.ready_at) = (Instant::now(), None);
             }
 
-            let verdict = self.evaluate_admission(&mut bootstrapper);
-            if verdict == Verdict::Bootstrap {
-                if bootstrapper.has_seeds {
-                    let peers = self.members().peers().count();
-                    info!(peers, "no running cluster found; forming the cluster");
+            let mut verdict = self.evaluate_admission(&mut bootstrapper);
+            if let State {
+                round: Some(round),
+                forced_at,
+                ..
+            } = &*self.lifecycle.admission.state.lock()
+            {
+                seeds.update(self.address, round, &self.members(), self.clock.uptime_ms());
+                if forced_at.is_some() {
+                    seeds.forget_absent();
                 }
-                self.lifecycle.admit();
+            }
+
+            let is_ready = matches!(verdict, Verdict::AwaitPeers | Verdict::Bootstrap);
+            let current = is_ready.then(|| seeds.all());
+            let absent = seeds.describe_absent().filter(|_| is_ready);
+            if reported.is_none() && is_ready && bootstrapper.has_seeds {
+                let peers = self.members().peers().count();
+                info!(peers, absent, "no running cluster found");
+            }
+            if std::mem::replace(&mut reported, current.clone()) != current {
+                dependents.tell(Input::Seeds(current));
+            }
+            if let Some(reason) = absent {
+                verdict = Verdict::AwaitSeeds(reason);
             }
             self.lifecycle.admission.state.lock().verdict = verdict;
             sleep(POLL_PERIOD).await;

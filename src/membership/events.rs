@@ -87,6 +87,8 @@ pub(crate) enum EventPayload {
         node_id: NodeId,
         cause: &'static str,
         slots: usize,
+        /// Their share of all slots.
+        percent: f64,
     },
 }
 
@@ -117,7 +119,7 @@ impl<M: Message> Membership<M> {
         // Subscribe before building the snapshot, so that no event is lost between the two steps.
         let (id, recent, later) = self.events.subscribe();
         let members = self
-            .members()
+            .listed_members()
             .iter()
             .map(|member| self.describe(member))
             .collect();

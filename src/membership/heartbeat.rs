@@ -1,5 +1,5 @@
 //! Heartbeats between members, over TCP. They measure reachability, round-trip times and clock
-//! offsets, spread each member's state, and admit a joining node. [`Schedule`] chooses which
+//! offsets, and spread each member's state. [`Schedule`] chooses which
 //! members get one.
 //!
 //! A heartbeat is a one-way message, which also echoes the last one from its receiver. Heartbeats
@@ -62,8 +62,6 @@ pub struct Heartbeat {
     pub wants_reply: bool,
     /// How far the sender wants the cluster to back off.
     pub vote: Multiplier,
-    /// Whether the sender leaves at an operator's request, and will not return.
-    pub is_decommissioned: bool,
 }
 
 /// The response to a heartbeat.
@@ -180,8 +178,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             heartbeat.readiness,
             heartbeat.endpoints.clone(),
         );
-        let has_same_ring = heartbeat.ring == view.ring.fingerprint();
-        if !has_same_ring {
+        if heartbeat.ring != view.ring.fingerprint() {
             self.health.record_ring_mismatch(member);
         }
 
@@ -202,26 +199,13 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.links.reset_backoff(address);
         if let Some(echo) = heartbeat.echo.filter(|echo| echo.boot_id == self.boot_id) {
             self.record_echo(heartbeat, address, echo);
-            if has_same_ring && heartbeat.admission == Admission::Admitted {
-                self.lifecycle.join_member(heartbeat.readiness);
-            }
         }
-        self.report_member(heartbeat, dependents);
         if self.lifecycle.is_stopping() {
             // This may be the last member that was not stopping.
             self.rebuild_ring();
         }
         if heartbeat.wants_reply {
             self.send_heartbeat(&view, (member, address), false, dependents);
-        }
-    }
-
-    fn report_member(&self, heartbeat: &Heartbeat, dependents: &impl Dependents) {
-        let may_admit = self.lifecycle.is_admitted() && !self.lifecycle.is_stopping();
-        if heartbeat.is_decommissioned {
-            dependents.remove_member(&heartbeat.node_id);
-        } else if heartbeat.admission == Admission::Admitted || may_admit {
-            dependents.add_member(&heartbeat.node_id);
         }
     }
 
@@ -446,7 +430,6 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             }),
             wants_reply,
             vote,
-            is_decommissioned: self.lifecycle.is_decommissioned(),
         }))
     }
 }

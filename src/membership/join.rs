@@ -23,9 +23,9 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info, warn};
 
-use super::Membership;
 use super::admission::JoinRound;
 use super::message::{JoinResult, Reply, Request};
+use super::{Dependents, Membership};
 use crate::gossip::live_identities;
 use crate::link::{Carries, LinkError};
 use crate::runtime::resolve;
@@ -66,7 +66,7 @@ const CALL_MARGIN: Duration = Duration::from_millis(500);
 
 impl<M: Carries<Request, Reply>> Membership<M> {
     /// Joins or starts a cluster, and keeps the member list up to date.
-    pub(crate) async fn join(self: Arc<Self>) {
+    pub(crate) async fn join(self: Arc<Self>, dependents: impl Dependents) {
         if self.config.join.is_empty() {
             info!(
                 "no --join address configured; starting a new cluster unless an existing cluster contacts this node"
@@ -75,20 +75,24 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         tokio::join!(
             self.join_loop(),
             self.pull_loop(),
-            self.admission_loop(),
+            self.admission_loop(&dependents),
             self.announce_loop()
         );
     }
 
-    /// Calls the seeds that are not members. The first node of a cluster often has no seed itself,
-    /// so after a restart it starts a second cluster unless it is found within a second.
+    /// Calls the seeds that are not members, and the nodes that the view misses. The first node of a
+    /// cluster often has no seed itself, so after a restart it starts a second cluster unless it is
+    /// found within a second.
     async fn announce_loop(&self) {
-        self.lifecycle.until_admitted().await;
         loop {
             sleep(ANNOUNCE_INTERVAL).await;
             let members = self.members();
             let mut missing = self.lifecycle.admission.seed_addresses(Instant::now());
-            missing.retain(|seed| !members.live().any(|member| member.address == *seed));
+            missing.retain(|seed| {
+                self.lifecycle.is_admitted()
+                    && !members.live().any(|member| member.address == *seed)
+            });
+            missing.extend(self.absent.lock().iter());
 
             if !missing.is_empty() && !self.lifecycle.is_leaving() && !is_injected("seeds-uncalled")
             {
@@ -100,8 +104,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     /// Periodically pulls the member list from a peer. This keeps the membership up to date even on
     /// a node that receives no gossip.
     ///
-    /// A ring mismatch triggers an early pull, because writes are blocked until all members use the
-    /// same ring.
+    /// A ring mismatch triggers an early pull, because gossip may have missed a member.
     async fn pull_loop(&self) {
         let mut random = StdRng::seed_from_u64(self.config.random_seed);
         let mut members = self.lifecycle.members.clone();
@@ -214,7 +217,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             "not joined yet; rejecting requests and retrying"
         };
         if self.clock.uptime() >= WARN_AFTER && self.log_limiter.should_log("still alone") {
-            warn!(seeds, reason, "{message}");
+            let status = self.lifecycle.why_not_admitted();
+            warn!(seeds, reason, status, "{message}");
         } else if self.log_limiter.should_log("alone") {
             info!(seeds, reason, "{message}");
         }
@@ -460,12 +464,11 @@ impl From<LinkError> for JoinResult {
             // The peer rejected the connection. It may use a different cluster secret, or may not
             // be a shoal node at all.
             LinkError::Rejected { .. } => JoinResult::Isolated(reason),
+            LinkError::Foreign { .. } | LinkError::Refused(_) => JoinResult::Absent(reason),
             LinkError::Unreachable { .. }
-            | LinkError::Foreign { .. }
-            | LinkError::Refused(_)
             | LinkError::Broken(_)
             | LinkError::Silent(_)
-            | LinkError::DeadlineExceeded(_) => JoinResult::Absent(reason),
+            | LinkError::DeadlineExceeded(_) => JoinResult::Silent(reason),
             _ => JoinResult::Rejected(reason),
         }
     }

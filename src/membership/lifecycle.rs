@@ -17,6 +17,7 @@ use super::admission::Progress;
 use super::join::ANNOUNCE_INTERVAL;
 use super::quorum::SharedQuorum;
 use crate::gossip::{Gossip, Members};
+use crate::replication::views::Cause;
 use crate::types::NodeId;
 
 /// The reason a node requests a shutdown.
@@ -26,6 +27,8 @@ pub enum Stop {
     Leave,
     /// The node hit a fatal error. Holds the error message.
     Fatal(String),
+    /// The node must drop its data, and become a new one.
+    StartOver(Cause),
 }
 
 /// The node's membership and lifecycle state.
@@ -74,6 +77,11 @@ impl Lifecycle {
     /// Stops the node at once, with an error message.
     pub(crate) fn fail(&self, reason: String) {
         self.stop.send_replace(Some(Stop::Fatal(reason)));
+    }
+
+    /// Stops the node at once, so that a new one can take its place.
+    pub(crate) fn start_over(&self, cause: Cause) {
+        self.stop.send_replace(Some(Stop::StartOver(cause)));
     }
 
     /// Whether the node leaves at an operator's request, so that it is not expected back.

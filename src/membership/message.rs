@@ -84,7 +84,7 @@ pub enum Readiness {
     Serving,
     /// The node is shutting down. It still serves requests, but clients should move to other nodes.
     Stopping,
-    /// The node sees too few others for `--quorum`, and refuses its clients until they return.
+    /// The node sees too few others, and refuses its clients until they return.
     NoQuorum,
 }
 
@@ -117,7 +117,7 @@ pub enum JoinResult {
     /// If this node has no peers, it assumes that the fault is its own and does not start a new
     /// cluster.
     Isolated(String),
-    /// Nothing responds at the address, or the responder is not a node of this cluster.
+    /// The connection is refused, or the responder is not a node of this cluster.
     Absent(String),
     /// The address is one of this node's own addresses.
     Itself,
@@ -129,6 +129,8 @@ pub enum JoinResult {
         /// Whether the other node is already a cluster member, rather than still joining.
         is_member: bool,
     },
+    /// Nothing responds at the address, so a member may run there.
+    Silent(String),
 }
 
 impl JoinResult {
@@ -139,6 +141,7 @@ impl JoinResult {
             | JoinResult::UdpBlocked(reason)
             | JoinResult::Isolated(reason)
             | JoinResult::Incompatible { reason, .. }
+            | JoinResult::Silent(reason)
             | JoinResult::Absent(reason) => Some(reason),
             JoinResult::Accepted(_) | JoinResult::Itself => None,
         }

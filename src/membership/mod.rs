@@ -2,12 +2,12 @@
 //! events.
 //!
 //! Gossip says which members are alive, and heartbeats say which ones are reachable. [`Membership`]
-//! builds the ring from both, and publishes it in a `View`. It knows nothing about entries.
-//!
-//! Invariant: a view is published only after replication has been told about it.
+//! passes both to the control plane, and publishes the ring that the nodes agree on in a `View`. It
+//! knows nothing about entries.
 
 mod admin;
 mod admission;
+mod agreement;
 mod clock_offset;
 mod events;
 mod health;
@@ -23,6 +23,7 @@ mod quorum;
 mod reachability;
 mod readiness;
 mod ring_change;
+mod seeds;
 mod udp_check;
 mod view;
 
@@ -38,7 +39,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::admin::{MemberView, PathFault};
-pub(crate) use self::admission::SavedFile;
 use self::events::EventLog;
 pub(crate) use self::events::EventPayload;
 pub use self::events::{Event, SyncReport, rfc3339};
@@ -48,18 +48,18 @@ pub use self::heartbeat::{Echo, Heartbeat, liveness_check};
 pub use self::lifecycle::{Lifecycle, Stop};
 pub use self::message::{Admission, Endpoints, JoinResult, Readiness, Reply, Request};
 pub(crate) use self::peers::Peers;
+pub use self::quorum::Quorum;
 use self::reachability::Reachability;
 pub use self::reachability::Unreachable;
 pub(crate) use self::view::{Addresses, View};
-use crate::gossip::{Gossip, Members};
+use crate::gossip::{Gossip, Member, Members, Status};
 use crate::link::{Carries, LinkError, Message, Pool, ServiceReply, Target};
-use crate::replication::Status;
 use crate::replication::timing::Multiplier;
+use crate::replication::views::{self, Input};
 use crate::replication_driver::Peer;
-use crate::ring::Ring;
 use crate::runtime::NodeClock;
 use crate::telemetry::{LogLimiter, Metrics};
-use crate::types::NodeId;
+use crate::types::{NodeId, UptimeMs};
 
 /// The interval between heartbeats.
 pub(crate) const HEARTBEAT_PERIOD: Duration =
@@ -87,6 +87,10 @@ pub struct Membership<M: Message> {
     exchange: Mutex<Exchange>,
     health: Health,
     reachability: Mutex<Reachability>,
+    /// The addresses of the nodes that this one's view expects, and that gossip misses.
+    absent: Mutex<Vec<SocketAddr>>,
+    /// See [`views::Status::dead`].
+    dead: ArcSwap<Vec<views::Member>>,
     events: EventLog,
     links: Arc<Pool<M>>,
     clock: NodeClock,
@@ -113,18 +117,20 @@ pub(crate) struct MembershipConfig {
 
 /// The components that depend on [`Membership`].
 pub(crate) trait Dependents {
-    /// Reports the known nodes, in the order of their IDs, the ring, and whether gossip suspects a
-    /// member.
-    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool);
+    /// Reports what gossip says about the other nodes.
+    fn change_gossip(&self, nodes: Vec<(Peer, views::Health)>);
+
+    /// Reports the other nodes that may run.
+    fn change_running(&self, nodes: Vec<Peer>);
+
+    /// Passes an input to the control plane.
+    fn tell(&self, input: Input);
 
     /// Called on the control thread just before heartbeats are sent.
     fn before_heartbeat(&self, multiplier: Multiplier);
 
     /// Returns [`Heartbeat::next_message`] for a member.
     fn next_message(&self, member: &NodeId) -> u64;
-
-    /// Called with each heartbeat of a node that is admitted, or that this one is about to admit.
-    fn add_member(&self, member: &NodeId);
 
     /// Called when an operator removes a member for good.
     fn remove_member(&self, member: &NodeId);
@@ -136,7 +142,7 @@ pub enum MembershipError {
     /// This node has not been admitted, for the given reason. Nothing changed.
     #[error("this node has not joined a cluster yet: {0}")]
     Joining(String),
-    /// Too few nodes run. Nothing changed.
+    /// The cluster has fewer members than `--quorum`. Nothing changed.
     #[error("no quorum: this node sees {running} of the {required} required nodes (--quorum)")]
     NoQuorum {
         /// The nodes that run, including this one.
@@ -144,6 +150,9 @@ pub enum MembershipError {
         /// The quorum.
         required: usize,
     },
+    /// Most members of this node's view do not answer. Nothing changed.
+    #[error("no quorum: waiting for {0}; {remedy}", remedy = crate::wording::START_OR_FORCE)]
+    MembersMissing(String),
     /// The given node is not a member. A node that was asked to join may still become one.
     #[error("{0}")]
     NodeNotFound(String),
@@ -154,7 +163,7 @@ pub enum MembershipError {
 
 impl<M: Message> Membership<M> {
     /// Creates the membership of a node that is alone in its ring. The caller must run
-    /// [`Membership::join`], [`Membership::send_heartbeats`], [`Membership::watch_members`] and
+    /// [`Membership::join`], [`Membership::send_heartbeats`], [`Membership::follow_views`] and
     /// [`Membership::watch_events`].
     pub(crate) fn new(
         config: MembershipConfig,
@@ -176,6 +185,8 @@ impl<M: Message> Membership<M> {
             exchange: Mutex::default(),
             health: Health::default(),
             reachability: Mutex::new(Reachability::new(identity.node_id.clone())),
+            absent: Mutex::default(),
+            dead: ArcSwap::default(),
             events: EventLog::new(),
             log_limiter: LogLimiter::default(),
             id: identity.node_id,
@@ -213,6 +224,24 @@ impl<M: Message> Membership<M> {
     #[must_use]
     pub fn members(&self) -> Arc<Members> {
         self.lifecycle.members.borrow().clone()
+    }
+
+    /// Like [`Membership::members`], with the dead that only the agreed view names. So all nodes list
+    /// the same ones, also after a restart.
+    #[must_use]
+    pub fn listed_members(&self) -> Arc<Members> {
+        let mut members = self.members();
+        for node in self.dead.load().iter() {
+            Arc::make_mut(&mut members).add_unknown(Member {
+                node_id: node.id.clone(),
+                address: node.address,
+                zone: node.zone.clone(),
+                boot_id: 0,
+                status: Status::Unhealthy,
+                since: UptimeMs::default(),
+            });
+        }
+        members
     }
 
     /// Whether `address` is the IP address of another member.

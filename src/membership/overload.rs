@@ -1,6 +1,6 @@
 //! Decides how far an overloaded cluster backs off.
 //!
-//! Heartbeats grow with the square of a cluster's size, and each missed timeout causes elections or
+//! Heartbeats grow with the square of a cluster's size, and each missed timeout causes failovers or
 //! suspicions, which delay further heartbeats. A node that finds most members late therefore votes
 //! for a [`Multiplier`]. The median of the votes lengthens the timeouts of all nodes, and slows
 //! their periodic work.

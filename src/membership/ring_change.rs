@@ -1,42 +1,17 @@
-//! Watches the member list, rebuilds the ring after each change, and publishes membership events.
-//!
-//! Gossip maintains the list, and this module only reads it. Invariant: a member that
-//! `reachability` has excluded from the ring is never assigned a slot.
+//! Publishes a changed ring and the events of gossip, and finds out whether the whole cluster stops.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::broadcast;
-use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
 use super::events::EventPayload;
-use super::{Addresses, Admission, Dependents, Membership, Readiness, Reply, Request, View};
+use super::{Admission, Dependents, Membership, Readiness, Reply, Request, View};
 use crate::gossip::{Change, GossipEvent, Member, Members, Status};
 use crate::link::Carries;
-use crate::replication::{self, Instance};
-use crate::replication_driver::Peer;
 use crate::ring::{Fingerprint, Ring};
 use crate::types::{NodeId, Slot};
-
-/// The minimum delay between a membership change and the ring rebuild. The delay lets one rebuild
-/// cover a burst of changes, for example when a network partition heals.
-const DEBOUNCE: Duration = Duration::from_millis(50);
-/// The minimum interval between ring rebuilds, as a multiple of the last rebuild's duration.
-/// Rebuilds take longer on an overloaded node, so an overloaded node rebuilds its ring less often.
-const DEBOUNCE_FACTOR: u32 = 10;
-/// Caps the interval computed from `DEBOUNCE_FACTOR`. Without the cap, a 5 s process pause during a
-/// rebuild would delay the next rebuild by 50 s.
-const DEBOUNCE_MAX: Duration = Duration::from_secs(1);
-
-/// What [`Dependents::change_view`] last got. That call visits every slot, and an overloaded
-/// cluster has a stream of suspicions that change nothing for it.
-#[derive(Default, PartialEq)]
-struct Reported {
-    nodes: Vec<(Peer, replication::Status)>,
-    has_suspect: bool,
-}
 
 /// How far the shutdown of a member has come.
 #[derive(Clone, Copy, PartialEq)]
@@ -50,118 +25,8 @@ enum Stage {
 }
 
 impl<M: Carries<Request, Reply>> Membership<M> {
-    /// Builds the first ring at once, and rebuilds it whenever the member list changes.
-    pub(crate) fn watch_members(
-        self: Arc<Self>,
-        dependents: impl Dependents,
-    ) -> impl Future<Output = ()> {
-        let mut reported = Reported::default();
-        self.apply_members(&self.members(), &dependents, &mut reported);
-        self.member_loop(dependents, reported)
-    }
-
-    async fn member_loop(self: Arc<Self>, dependents: impl Dependents, mut reported: Reported) {
-        let (mut gossiped, mut excluded) = (
-            self.lifecycle.members.clone(),
-            self.health.excluded.subscribe(),
-        );
-
-        loop {
-            let (started, members) = (Instant::now(), gossiped.borrow_and_update().clone());
-            excluded.mark_unchanged();
-            self.apply_members(&members, &dependents, &mut reported);
-            self.update_member_metrics(&members);
-
-            // The earliest time for the next rebuild. The interval counts from the end of this
-            // rebuild, so time spent waiting for the next membership change counts toward it.
-            let earliest = Instant::now() + (DEBOUNCE_FACTOR * started.elapsed()).min(DEBOUNCE_MAX);
-            let is_open = tokio::select! {
-                biased;
-                changed = gossiped.changed() => changed.is_ok(),
-                // `changed` cannot fail, because `self` keeps the channel's sender alive.
-                _ = excluded.changed() => true,
-            };
-            if !is_open {
-                return;
-            }
-            sleep_until(earliest.max(Instant::now() + DEBOUNCE * self.multiplier().timeouts()))
-                .await;
-        }
-    }
-
-    fn apply_members(
-        &self,
-        members: &Members,
-        dependents: &impl Dependents,
-        reported: &mut Reported,
-    ) {
-        let (excluded, previous) = (self.health.excluded(), self.view());
-        let address = |member: &Member| (member.node_id.clone(), member.address);
-        let staying = members
-            .live()
-            .filter(|member| !self.lifecycle.is_leaving() || member.node_id != self.id);
-        let is_cluster_stopping = self.is_cluster_stopping(members, &previous.ring);
-        let (excluded_members, owners): (Vec<_>, Vec<_>) =
-            staying.partition(|member| is_cluster_stopping || excluded.contains(&member.node_id));
-        let zones = owners
-            .iter()
-            .map(|member| (member.node_id.clone(), member.zone.clone()))
-            .collect();
-        let owners: Addresses = owners.into_iter().map(address).collect();
-
-        // Leaving and excluded nodes own no slots, but may still have replicas to hand off.
-        let mut departed: Addresses = members
-            .leaving()
-            .iter()
-            .map(|(id, member)| (id.clone(), member.address))
-            .collect();
-        departed.extend(excluded_members.into_iter().map(address));
-        departed.retain(|member, address| {
-            *member != self.id
-                && !owners.contains_key(member)
-                && !owners
-                    .values()
-                    .any(|owner_address| owner_address == address)
-        });
-
-        // Building a ring of 100 members takes at most a few milliseconds.
-        let ring = if previous.ring.is_built_from(&zones) {
-            previous.ring.clone()
-        } else {
-            Arc::new(Ring::with_zones(&zones, self.config.copies))
-        };
-
-        let has_suspect = members
-            .peers()
-            .any(|member| member.status == Status::Suspect);
-        let current = Reported {
-            nodes: self.known_nodes(members, &ring, &excluded),
-            has_suspect,
-        };
-        if current != *reported || !Arc::ptr_eq(&ring, &previous.ring) {
-            dependents.change_view(current.nodes.clone(), &ring, has_suspect);
-            let statuses = current.nodes.iter().map(|(_, status)| *status);
-            self.lifecycle
-                .update_quorum(|quorum| quorum.observe(statuses));
-            *reported = current;
-        }
-
-        let addresses: Addresses = owners.into_iter().chain(departed).collect();
-        if !Arc::ptr_eq(&ring, &previous.ring) || addresses != previous.addresses {
-            self.install(
-                &previous,
-                View {
-                    me: self.id.clone(),
-                    ring,
-                    addresses,
-                },
-            );
-        }
-        self.close_unused_links(&previous);
-    }
-
     /// Returns whether this node stops together with the whole cluster; see [`stop_together`].
-    fn is_cluster_stopping(&self, members: &Members, previous: &Ring) -> bool {
+    pub(super) fn is_cluster_stopping(&self, members: &Members, previous: &Ring) -> bool {
         if !self.lifecycle.is_stopping() {
             return false;
         }
@@ -204,65 +69,9 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    /// An excluded member counts as dead, so that elections stop waiting for it once it is silent.
-    fn known_nodes(
-        &self,
-        members: &Members,
-        ring: &Ring,
-        excluded: &BTreeSet<NodeId>,
-    ) -> Vec<(Peer, replication::Status)> {
-        let peer = |id: &NodeId, boot_id, address| Peer {
-            id: id.clone(),
-            instance: Instance::new(id, boot_id),
-            address,
-        };
-        let is_running = |id: &NodeId| {
-            let is_live = |member: &Member| member.status != Status::Unhealthy;
-            *id == self.id || members.get(id).is_some_and(is_live) && !excluded.contains(id)
-        };
-        let status = |id: &NodeId| {
-            if ring.has_member(id) {
-                replication::Status::Alive
-            } else if is_running(id) {
-                replication::Status::Leaving
-            } else {
-                replication::Status::Dead
-            }
-        };
-
-        let mut nodes = BTreeMap::new();
-        for Member {
-            node_id,
-            boot_id,
-            address,
-            ..
-        } in members.iter()
-        {
-            nodes.insert(
-                node_id,
-                (peer(node_id, *boot_id, *address), status(node_id)),
-            );
-        }
-
-        for (node_id, member) in members
-            .leaving()
-            .iter()
-            .filter(|(node_id, _)| !ring.has_member(node_id))
-        {
-            nodes.insert(
-                node_id,
-                (
-                    peer(node_id, member.boot_id, member.address),
-                    replication::Status::Leaving,
-                ),
-            );
-        }
-        nodes.into_values().collect()
-    }
-
     /// Closes unused peer connections. A connection stays open if the peer is in the ring, is still
     /// handing off slots, or is joining and has a call in flight.
-    fn close_unused_links(&self, previous: &View) {
+    pub(super) fn close_unused_links(&self, previous: &View) {
         let addresses_of = |view: &View| view.addresses.values().copied().collect::<BTreeSet<_>>();
         let (used, previous) = (addresses_of(&self.view()), addresses_of(previous));
         let is_used = |address: &_, is_called| {
@@ -271,7 +80,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         self.links.retain(is_used);
     }
 
-    fn install(&self, old: &View, new: View) {
+    pub(super) fn install(&self, old: &View, new: View) {
         // Otherwise, a member that rejoins after an outage would still look unresponsive.
         let was_member =
             |member, address| old.is_member(member) && old.addresses.get(member) == Some(&address);
@@ -288,7 +97,8 @@ impl<M: Carries<Request, Reply>> Membership<M> {
         }
     }
 
-    fn update_member_metrics(&self, members: &Members) {
+    pub(super) fn update_member_metrics(&self) {
+        let members = self.listed_members();
         for status in [Status::Healthy, Status::Suspect, Status::Unhealthy] {
             let count = members
                 .iter()

@@ -2,6 +2,7 @@
 //!
 //! Invariant: no operation in this module modifies an entry.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +12,20 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tracing::warn;
 
 use super::assembly::Node;
 use super::error::{NodeError, unexpected};
 use super::message::{Reply, Request};
 use super::router::Backoff;
 use crate::link::LinkError;
-use crate::membership::{Endpoints, Readiness};
+use crate::membership::{Endpoints, MembershipError, Readiness};
 use crate::ring::Ring;
 use crate::runtime::block_in_place;
 use crate::store::{EvictionPolicy, memory_of};
 use crate::telemetry::NodeSnapshot;
 use crate::types::{Key, NodeId, splitmix};
+use crate::wording;
 
 /// How long [`Node::add_member`] waits for the other node.
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -178,7 +181,7 @@ impl Node {
     /// Makes the node at `address` a member.
     ///
     /// # Errors
-    /// Fails if it does not become one within 5 s, or if the merge could delete keys: it has
+    /// Fails if it does not become one within 5 s, or if one of the two clusters would lose its keys: it has
     /// accepted a write, and this node has peers or writes of its own.
     pub async fn add_member(&self, node_id: &NodeId, address: SocketAddr) -> Result<(), NodeError> {
         let deadline = Instant::now() + ADD_TIMEOUT;
@@ -193,7 +196,7 @@ impl Node {
                 Ok(Reply::HasWritten(false)) => break,
                 Ok(Reply::HasWritten(true)) => {
                     return Err(NodeError::PreconditionFailed(format!(
-                        "{node_id} at {address} has accepted writes in another cluster, and a merge could delete keys; restart the new node with --join"
+                        "{node_id} at {address} has accepted writes in another cluster, and one of the two would lose its keys; restart the new node with --join"
                     )));
                 }
                 _ if backoff.wait(deadline).await => {}
@@ -205,6 +208,40 @@ impl Node {
             }
         }
         Ok(self.lifecycle().meet(node_id, address, deadline).await?)
+    }
+
+    /// Has a running member leave, or declares a dead one gone for good.
+    ///
+    /// # Errors
+    /// Fails if there is no such node, or it runs and does not respond.
+    pub async fn remove_member(&self, node_id: &NodeId) -> Result<(), MembershipError> {
+        let is_known = self.membership.members().get(node_id).is_some();
+        if is_known || !self.replicas.views().remove(node_id) {
+            self.membership.remove(node_id).await?;
+        }
+        self.replicas.repair_now();
+        Ok(())
+    }
+
+    /// Declares the nodes gone for which this node or its slots wait, and returns their IDs. Returns
+    /// `None` if there are none. A starting node gives up its absent seeds, whose IDs are unknown.
+    pub async fn force(&self) -> Option<BTreeSet<NodeId>> {
+        let views = self.replicas.views();
+        let nodes = views.watch().borrow().blocking();
+        if nodes.is_empty() && !self.lifecycle().awaits_seeds() {
+            return None;
+        }
+
+        self.lifecycle().record_force();
+        warn!(
+            nodes = wording::names(&nodes),
+            "operator has declared the missing nodes gone"
+        );
+        for node in &nodes {
+            views.remove(node);
+            self.membership.forget(node).await;
+        }
+        Some(nodes)
     }
 
     pub(super) fn has_written(&self) -> bool {
@@ -288,7 +325,7 @@ impl Node {
         self.store().len();
     }
 
-    /// The eviction policy (`--eviction-policy`).
+    /// The eviction policy that this node applies: the strictest `--eviction-policy` of all nodes.
     #[must_use]
     pub fn eviction_policy(&self) -> EvictionPolicy {
         self.store().policy()
@@ -311,6 +348,7 @@ impl Node {
         NodeSnapshot {
             joined: self.lifecycle().is_admitted().into(),
             ready: self.why_not_ready().is_empty().into(),
+            lifelines: self.lifelines.count(),
             excluded_members: self.membership.health().excluded().len(),
             entries: store.len(),
             bytes: store.bytes(),

@@ -19,6 +19,7 @@ use super::deadline::Timeouts;
 use super::error::NodeError;
 use super::executor::Executor;
 use super::keyspace::{Keyspace, Queries};
+use super::lifelines::Lifelines;
 use super::limits::{read_bytes_max, request_bytes_max};
 use super::local::LocalTable;
 use super::losses::Losses;
@@ -39,8 +40,9 @@ use crate::gossip::{Gossip, Members};
 use crate::link::LinkError;
 use crate::membership::{Dependents, Endpoints, Lifecycle, Membership, MembershipConfig, Peers};
 use crate::pubsub::{Broker, Message, PubSub};
+use crate::replication::Instance;
 use crate::replication::timing::Multiplier;
-use crate::replication::{Instance, Status};
+use crate::replication::views::{self, Health, Input, Vote};
 use crate::replication_driver::{Envelope, Outcome, Peer, Replicas, ReplicasConfig, Transport};
 use crate::ring::Ring;
 use crate::runtime::{
@@ -74,7 +76,7 @@ pub struct NodeConfig {
     pub join: Vec<String>,
     /// How long the node tries to reach a seed before it starts a new cluster.
     pub join_timeout: Duration,
-    /// `--quorum` at the start; see [`Quorum`](crate::replication::Quorum).
+    /// `--quorum` at the start; see [`Quorum`](crate::membership::Quorum).
     pub quorum: usize,
     /// How long after the ring has shrunk repair uses only free memory.
     pub repair_delay: Duration,
@@ -132,6 +134,7 @@ pub struct Components {
     pub restart: Restart,
     /// This node's replicas.
     pub replicas: Arc<Replicas>,
+    pub(crate) lifelines: Arc<Lifelines>,
     pub(crate) scripts: Arc<Scripts<Request>>,
     pub(crate) pubsub: Arc<PubSub<Request>>,
     pub(crate) feed: Arc<Feed>,
@@ -144,7 +147,7 @@ pub struct Components {
 }
 
 /// Carries the replication protocol over the links.
-struct LinkTransport(Arc<Links>);
+struct LinkTransport(Arc<Links>, Arc<Lifelines>);
 
 /// An admin request from another member: the path and query, and the channel for the response.
 pub type PeerAdminRequest = (Box<str>, oneshot::Sender<Reply>);
@@ -163,6 +166,18 @@ impl Node {
         tasks: &mut JoinSet<()>,
     ) -> Node {
         let identity = gossip.identity().clone();
+        let me = views::Member {
+            instance: Instance::new(&identity.node_id, identity.boot_id),
+            id: identity.node_id.clone(),
+            address: identity.address,
+            zone: identity.effective_zone(),
+            policy: config.store.policy,
+        };
+        let lifelines = Arc::new(Lifelines::new(
+            Peer::from(&me),
+            links.clone(),
+            gossip.clone(),
+        ));
         let membership = Arc::new(Membership::new(
             config.membership(),
             gossip,
@@ -172,14 +187,15 @@ impl Node {
         ));
 
         let settings = ReplicasConfig {
-            me: Instance::new(&identity.node_id, identity.boot_id),
+            me,
             copies: config.copies,
             quorum: config.quorum,
             repair_delay: config.repair_delay,
             simulated_transfer_rate: config.simulated_transfer_rate,
             store: config.store,
+            join_timeout: config.join_timeout,
         };
-        let transport = Arc::new(LinkTransport(links.clone()));
+        let transport = Arc::new(LinkTransport(links.clone(), lifelines.clone()));
         let replicas = Arc::new(Replicas::start(
             settings,
             transport,
@@ -248,7 +264,7 @@ impl Node {
                 data_dir,
                 replicas.clone(),
                 membership.clone(),
-                links.clone(),
+                (links.clone(), lifelines.clone()),
                 clock.clone(),
                 metrics.clone(),
             ),
@@ -259,6 +275,7 @@ impl Node {
             membership,
             metrics,
             replicas,
+            lifelines,
             scripts,
             coordinator,
             admin_requests,
@@ -270,10 +287,8 @@ impl Node {
 
     fn spawn_tasks(&self, tasks: &mut JoinSet<()>) {
         let membership = || self.membership.clone();
-        tasks.spawn(task(critical_forever(
-            "membership",
-            membership().watch_members(self.clone()),
-        )));
+        let following = membership().follow_views(self.replicas.views().watch(), self.clone());
+        tasks.spawn(task(critical_forever("membership", following)));
         tasks.spawn(task(critical_forever(
             "membership",
             membership().watch_events(self.clone()),
@@ -284,7 +299,10 @@ impl Node {
             .threads()
             .on_control(|| tasks.spawn(task(heartbeats)));
 
-        tasks.spawn(task(critical_forever("joining", membership().join())));
+        tasks.spawn(task(critical_forever(
+            "joining",
+            membership().join(self.clone()),
+        )));
         tasks.spawn(task(critical_forever(
             "sync",
             self.moves.clone().announce(),
@@ -319,6 +337,12 @@ impl Node {
                 node.scripts.copy_after_join(),
                 node.restart.follow_kept_files()
             );
+        })));
+
+        let node = self.clone();
+        tasks.spawn(task(critical("start over", async move {
+            let cause = node.replicas.views().until_start_over().await;
+            node.lifecycle().start_over(cause);
         })));
     }
 
@@ -454,7 +478,7 @@ impl Node {
     /// Changes `--quorum`.
     pub fn set_quorum(&self, size: usize) {
         self.lifecycle().set_quorum(size);
-        self.replicas.set_quorum(size);
+        self.replicas.views().tell(Input::Quorum(size));
     }
 
     /// Sets the memory for large incoming frames and for the store's copies. Further frames wait,
@@ -494,10 +518,10 @@ impl Node {
         &self.coordinator.id
     }
 
-    /// Returns this node's current view of the cluster membership.
+    /// Returns the members as operators see them, including the dead.
     #[must_use]
     pub fn members(&self) -> Arc<Members> {
-        self.membership.members()
+        self.membership.listed_members()
     }
 
     /// The node's lifecycle state: admission to the cluster, readiness, quorum and shutdown.
@@ -526,8 +550,16 @@ fn working_memory(config: &NodeConfig, replicas: Arc<Replicas>, clock: NodeClock
 }
 
 impl Dependents for Node {
-    fn change_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool) {
-        self.replicas.set_view(nodes, ring, has_suspect);
+    fn change_gossip(&self, nodes: Vec<(Peer, Health)>) {
+        self.replicas.views().set_gossip(nodes);
+    }
+
+    fn change_running(&self, nodes: Vec<Peer>) {
+        self.lifelines.follow(nodes);
+    }
+
+    fn tell(&self, input: Input) {
+        self.replicas.views().tell(input);
     }
 
     fn before_heartbeat(&self, multiplier: Multiplier) {
@@ -542,12 +574,8 @@ impl Dependents for Node {
         self.pubsub.next_for(member)
     }
 
-    fn add_member(&self, member: &NodeId) {
-        self.restart.add_member(member);
-    }
-
     fn remove_member(&self, member: &NodeId) {
-        self.restart.remove_member(member);
+        self.replicas.views().remove(member);
     }
 }
 
@@ -566,5 +594,9 @@ impl Transport for LinkTransport {
 
     fn value_bytes_max(&self, to: &Peer) -> Option<usize> {
         self.0.value_bytes_max(to.address)
+    }
+
+    fn write_vote(&self, vote: &Vote) {
+        self.1.write(vote);
     }
 }

@@ -276,7 +276,7 @@ impl Sending<'_, '_, '_> {
                 // The members of that row have passed on its result or will lose it, unless they
                 // are all cut off.
                 let earlier = self.applied_in.get(&index);
-                if earlier.is_some_and(|row| !router.is_cut_off(row)) {
+                if earlier.is_some_and(|row| router.cut_off(row).is_none()) {
                     self.applied_in.remove(&index);
                 }
                 pending.result = Err(Failure::Refused(refusal));

@@ -39,7 +39,7 @@ pub enum NodeError {
     /// This node sees too few others. Nothing changed.
     #[error("{0}")]
     NoQuorum(String),
-    /// A request cannot run right now, for example during an election. Nothing changed.
+    /// A request cannot run right now, for example during a failover. Nothing changed.
     #[error("{0}")]
     Undecided(String),
     /// The key has no owner, or the requested node is not a member. Nothing changed.
@@ -94,7 +94,9 @@ impl From<MembershipError> for NodeError {
     fn from(error: MembershipError) -> NodeError {
         match error {
             MembershipError::Joining(_) => NodeError::Joining(error.to_string()),
-            MembershipError::NoQuorum { .. } => NodeError::NoQuorum(error.to_string()),
+            MembershipError::NoQuorum { .. } | MembershipError::MembersMissing(_) => {
+                NodeError::NoQuorum(error.to_string())
+            }
             MembershipError::NodeNotFound(reason) => NodeError::NodeNotFound(reason),
             MembershipError::Link(error) => error.into(),
         }

@@ -1,5 +1,5 @@
 //! Lists, counts and flushes the keys of many slots. Each primary does its slots, and says which
-//! ones it has done. The others are retried, so an election delays only its own slot.
+//! ones it has done. The others are retried, so a failover delays only its own slots.
 //!
 //! A scan keeps no state in the cluster. Invariant: a key that exists throughout a scan is listed
 //! exactly once, even if its slot moves.

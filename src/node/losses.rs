@@ -18,7 +18,7 @@ use crate::membership::{EventPayload, Membership};
 use crate::replication::Loss;
 use crate::replication_driver::Replicas;
 use crate::telemetry::Metrics;
-use crate::types::NodeId;
+use crate::types::{NodeId, Slot, SlotSet};
 
 /// The interval between two reports of one node. A failure loses thousands of slots, one by one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const RETENTION: Duration = Duration::from_hours(1);
 pub struct Losses {
     membership: Arc<Membership<Request>>,
     /// The slots of each node and cause, and the time of the last report.
-    recent: Mutex<BTreeMap<(NodeId, Loss), (usize, Instant)>>,
+    recent: Mutex<BTreeMap<(NodeId, Loss), (SlotSet, Instant)>>,
 }
 
 /// Tells the other nodes of a loss.
@@ -39,8 +39,8 @@ pub struct LossReport {
     pub node_id: NodeId,
     /// Why they are lost.
     pub cause: Loss,
-    /// The number of their slots.
-    pub slots: usize,
+    /// Their slots.
+    pub slots: SlotSet,
 }
 
 /// The losses of one node that have one cause, in the format of the admin API.
@@ -71,10 +71,21 @@ impl Losses {
             .map(|((node_id, cause), (slots, at))| RecentLoss {
                 node_id: node_id.clone(),
                 cause: cause.as_str(),
-                slots: *slots,
+                slots: slots.len(),
                 age_ms: at.elapsed().as_millis() as u64,
             })
             .collect()
+    }
+
+    /// Returns the share of all keys that have lost their replicas in the last hour, in percent.
+    pub fn lost_percent(&self) -> f64 {
+        let mut lost = SlotSet::empty();
+        for ((_, cause), (slots, at)) in self.recent.lock().iter() {
+            if *cause == Loss::Replicas && at.elapsed() < RETENTION {
+                lost.add(slots);
+            }
+        }
+        percent(&lost)
     }
 
     /// Notes a loss of this node or another.
@@ -88,15 +99,18 @@ impl Losses {
         let now = Instant::now();
         let mut recent = self.recent.lock();
         recent.retain(|_, (_, at)| now - *at < RETENTION);
-        let (total, at) = recent.entry((node_id.clone(), cause)).or_insert((0, now));
-        *total = total.saturating_add(slots);
+        let (total, at) = recent
+            .entry((node_id.clone(), cause))
+            .or_insert((SlotSet::empty(), now));
+        total.add(&slots);
         *at = now;
 
         let cause = cause.as_str();
         let payload = EventPayload::KeysLost {
             node_id,
             cause,
-            slots,
+            slots: slots.len(),
+            percent: percent(&slots),
         };
         self.membership.publish("keys_lost", payload);
     }
@@ -115,9 +129,14 @@ impl Losses {
 
             let mut requests = Vec::new();
             for (cause, slots) in losses {
-                let slots = slots.iter().count();
-                warn!(cause = cause.as_str(), slots, "keys lost");
-                metrics.record_loss(cause.as_str(), slots);
+                let percent = percent(&slots);
+                warn!(
+                    cause = cause.as_str(),
+                    slots = slots.len(),
+                    percent,
+                    "keys lost"
+                );
+                metrics.record_loss(cause.as_str(), slots.len());
 
                 let report = LossReport {
                     node_id: view.me.clone(),
@@ -136,4 +155,9 @@ impl Losses {
             tokio::join!(join_all(Vec::from_iter(calls)), sleep(REPORT_INTERVAL));
         }
     }
+}
+
+/// Returns the share of the keys that are in `slots`, rounded up to a tenth of a percent.
+fn percent(slots: &SlotSet) -> f64 {
+    (1000 * slots.len()).div_ceil(Slot::used()) as f64 / 10.0
 }

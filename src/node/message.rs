@@ -19,11 +19,11 @@ pub use super::admin::KeyUsage;
 use super::losses::LossReport;
 use super::operation::Operation;
 pub use super::redirects::Redirect;
-use super::restart::Answer;
 pub use super::transaction::message::{CommitRequest, LockReply, LockRequest, Part};
 use crate::link::{Carries, Lane, LinkReply, Message, Pool};
 use crate::replication::logs::{self, RequestId};
 use crate::replication::transaction::Step;
+use crate::replication::views::OldFile;
 use crate::replication::{Epoch, Instance};
 pub use crate::replication_driver::{Attempt, Changes, Envelope, Poll, Refusal};
 pub use crate::scripts::{Script, ScriptRequest};
@@ -83,10 +83,8 @@ pub enum Request {
     Changes(Box<Poll>),
     /// Asks the node that has a client to send it invalidations.
     Redirect(Box<Redirect>),
-    /// Asks a starting node which epochs its saved file has.
-    Offer,
-    /// Takes a node that is no member any more off the receiver's roster.
-    Forget(NodeId),
+    /// Asks for the file of format 1 that the receiver imports.
+    OldFile,
 }
 
 /// The reply to a request. Large, rarely used variants are boxed to keep the enum cheap to move.
@@ -134,8 +132,8 @@ pub enum Reply {
     Changes(Box<Changes>),
     /// Reply to `Request::Redirect`: whether the receiver has the client, and has done so.
     Redirected(bool),
-    /// Reply to `Request::Offer`. A node that has no answer yet, or is admitted, sends `None`.
-    Offer(Option<Answer>),
+    /// Reply to `Request::OldFile`.
+    OldFile(Option<Arc<OldFile>>),
 }
 
 /// One attempt of some operations, which are either all reads or all writes.

@@ -18,6 +18,7 @@
 //! | `losses` | reports lost keys |
 //! | `restart` | saves the replicas in `--data-dir`, and restores them |
 //! | `redirects` | finds the client at another node that is to get another's invalidations |
+//! | `lifelines` | proves the death of a process to the other nodes |
 //! | `message`, `service` | the requests between nodes, and their dispatch |
 //! | `assembly`, `admin` | [`Node`] itself |
 
@@ -31,6 +32,7 @@ mod executor;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod keyspace;
+mod lifelines;
 mod limits;
 mod local;
 mod losses;

@@ -15,13 +15,14 @@ use tracing::{info, warn};
 use super::error::NodeError;
 use super::message::Request;
 use crate::membership::{EventPayload, Membership, SyncReport};
+use crate::replication::views::{Input, Stage};
 use crate::replication_driver::{Placement, Replicas};
 use crate::runtime::NodeClock;
 use crate::telemetry::{LogLimiter, Metrics};
 use crate::types::UptimeMs;
 
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// Each check visits every slot and holds up the elections meanwhile, and no request waits for an
+/// Each check visits every slot and holds up the control plane meanwhile, and no request waits for an
 /// event.
 const ANNOUNCE_PERIOD: Duration = Duration::from_millis(200);
 /// A rebalance fails after this long without progress.
@@ -106,18 +107,21 @@ impl Moves {
 
     /// Leaves the cluster: announces the departure, and serves until the slots have moved, or for
     /// `timeout`. No service manager waits for a node that an operator removes, so there the timeout
-    /// restarts whenever the handoff makes progress. A node that `will_save` does not lose the rest.
+    /// restarts whenever the handoff makes progress. A last replica outlasts the timeout, unless the node
+    /// `will_save` it.
     ///
-    /// Under `noeviction`, there is no timeout, and a node that an operator removes also waits until
-    /// its slots have all their replicas again.
+    /// Under `noeviction`, a node that an operator removes also waits until its slots have all their
+    /// replicas again.
     pub async fn leave(&self, timeout: Duration, will_save: bool) {
         let entries = self.replicas.store().len();
         self.membership.begin_leave().await;
-        let is_in_time = self.drain(timeout).await;
-        if self.replicas.is_drained() {
+        let is_in_time = self.drain(timeout, will_save).await;
+        if !is_in_time && will_save {
+            self.announce_file().await;
+        }
+        if self.replicas.views().has_left() {
             self.replicas.end_changes().await;
         }
-        self.replicas.exit();
         self.membership.finish_leave().await;
         if !is_in_time {
             let slots = self.replicas.placement().moving;
@@ -157,7 +161,7 @@ impl Moves {
     }
 
     /// Returns `false` if it has timed out.
-    async fn drain(&self, timeout: Duration) -> bool {
+    async fn drain(&self, timeout: Duration, will_save: bool) -> bool {
         let mut progress = Progress::new(self);
         let mut has_resigned = false;
         let mut view = self.membership.watch_view();
@@ -167,9 +171,9 @@ impl Moves {
         let may_resign = !(keeps_keys && is_decommissioned);
         let mut warn_at = progress.started + timeout;
 
-        // Slots move by elections, which need the quorum.
+        // Slots move by views, which need the quorum.
         let can_hand_off = || !self.is_last() && self.membership.lifecycle().has_quorum();
-        while can_hand_off() && !(self.has_left_ring() && self.replicas.is_drained()) {
+        while can_hand_off() && !(self.has_left_ring() && self.replicas.views().has_left()) {
             let stalled_for = progress.stalled_for();
             let waited = if is_decommissioned {
                 // Repeated, because a member starts its delay only when it sees the new ring.
@@ -185,17 +189,19 @@ impl Moves {
                     slots = self.replicas.placement().moving,
                     "leaving the remaining slots to their other replicas"
                 );
-                self.replicas.resign();
+                self.replicas.views().tell(Input::Stage(Stage::Resigning));
                 has_resigned = true;
             }
-            if waited >= timeout && !keeps_keys || self.is_hurried.load(Relaxed) {
+            // After resigning, a node has only last replicas, which nothing but a file can keep.
+            let may_time_out = will_save || self.replicas.placement().moving == 0;
+            if waited >= timeout && may_time_out || self.is_hurried.load(Relaxed) {
                 return false;
             }
             // Also if some slots still move, because the service manager is about to kill the node.
-            if keeps_keys && Instant::now() >= warn_at {
+            if Instant::now() >= warn_at {
                 warn!(
                     slots = self.replicas.placement().moving,
-                    "handoff outlasts --drain-timeout (--eviction-policy noeviction); if the other nodes are full, add a node or delete keys"
+                    "handoff outlasts --drain-timeout; if the other nodes are full, add a node or delete keys"
                 );
                 warn_at = Instant::now() + STALLED_AFTER;
             }
@@ -204,6 +210,16 @@ impl Moves {
             let _ = tokio::time::timeout(POLL_PERIOD, view.changed()).await;
         }
         true
+    }
+
+    /// Leaves with the slots that this node still holds, so that the others wait for its file.
+    async fn announce_file(&self) {
+        let views = self.replicas.views();
+        views.tell(Input::Stage(Stage::Saving));
+        let deadline = Instant::now() + RESIGN_TIME * self.membership.multiplier().timeouts();
+        while !views.has_left() && Instant::now() < deadline {
+            sleep(POLL_PERIOD).await;
+        }
     }
 
     /// A rebalance can see the end before [`Moves::announce`] does, and its caller expects current

@@ -18,9 +18,11 @@ use super::error::{Failure, NodeError};
 use super::message::{Reply, Request};
 use crate::link::{BATCH_BYTES_MAX, BatchLimits, ItemSize, into_batches};
 use crate::membership::SILENT_AFTER;
+use crate::replication::views::{Member, Standing};
 use crate::replication::{Instance, Row};
 use crate::replication_driver::Retry;
 use crate::types::{NodeId, Slot};
+use crate::wording;
 
 /// The range of the delay between two attempts.
 const DELAY_MIN: Duration = Duration::from_millis(1);
@@ -114,8 +116,8 @@ impl<'a> Router<'a> {
         }
     }
 
-    /// Like `row`, but checks that it is worth sending a request in the slot. In a strict cluster,
-    /// the wait for the quorum or for the slot's members is much longer than a request.
+    /// Like `row`, but checks that it is worth sending a request in the slot. The wait for the quorum
+    /// or for the slot's holders is much longer than a request.
     pub(super) fn available_row(&self, slot: Slot) -> Result<Option<Row>, Failure> {
         let lifecycle = self.coordinator.membership.lifecycle();
         if let Err(error) = lifecycle.check_quorum() {
@@ -123,24 +125,30 @@ impl<'a> Router<'a> {
         }
 
         let row = self.row(slot);
-        if row.as_ref().is_some_and(|row| self.is_cut_off(row)) && lifecycle.quorum().is_strict() {
-            return Err(Failure::Permanent(NodeError::Undecided(
-                "all replicas of the slot are down; it waits for them until --repair-delay ends"
-                    .into(),
-            )));
-        }
-        Ok(row)
+        let Some(holders) = row.as_ref().and_then(|row| self.cut_off(row)) else {
+            return Ok(row);
+        };
+        let nodes = wording::names(holders.iter().map(|(member, _)| &member.id));
+        let outlook = if holders.iter().all(|(_, standing)| standing.is_final()) {
+            "it restarts empty in a moment"
+        } else {
+            wording::START_OR_FORCE
+        };
+        Err(Failure::Permanent(NodeError::Undecided(format!(
+            "all replicas of the slot are down ({nodes}): {outlook}"
+        ))))
     }
 
-    /// Returns whether all members of `row` are cut off. One that is excluded from the ring counts
-    /// as dead, but may still hand off its slots.
-    pub(super) fn is_cut_off(&self, row: &Row) -> bool {
+    /// Returns the nodes of `row`, if all are cut off. A former member that has a link is about to
+    /// return.
+    pub(super) fn cut_off(&self, row: &Row) -> Option<Vec<(Member, Standing)>> {
         let Coordinator {
             replicas, links, ..
         } = self.coordinator;
-        let mut members = row.isr.iter().filter_map(|member| replicas.peer(*member));
-        replicas.is_lost(row)
-            && !members.any(|member| links.is_linked(member.address, SILENT_AFTER))
+        let is_linked =
+            |(member, _): &(Member, Standing)| links.is_linked(member.address, SILENT_AFTER);
+        let nodes = replicas.former_nodes(row);
+        nodes.filter(|nodes| !nodes.iter().any(is_linked))
     }
 
     /// Keeps the row that a node has sent instead of an answer.
@@ -255,7 +263,7 @@ async fn serve(coordinator: &Coordinator, request: Request, deadline: Instant) -
 
 /// The delays between the attempts of one request. The first retry is immediate, because another
 /// node may be able to serve it. Each later one waits for a quarter of the time so far, so a short
-/// election costs a short wait.
+/// failover costs a short wait.
 #[derive(Default)]
 pub(super) struct Backoff {
     first_retry: Option<Instant>,

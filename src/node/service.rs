@@ -44,11 +44,7 @@ impl Service for Node {
             Request::Redirect(redirect) => {
                 self.defer(async |node| Reply::Redirected(node.redirects.serve(*redirect).await))
             }
-            Request::Offer => ServiceReply::Ready(Reply::Offer(self.restart.answer())),
-            Request::Forget(node) => {
-                self.restart.remove_member(&node);
-                ServiceReply::Ready(Reply::Ack)
-            }
+            Request::OldFile => ServiceReply::Ready(Reply::OldFile(self.restart.old_file())),
             Request::Loss(report) => {
                 self.losses.record(report);
                 ServiceReply::Ready(Reply::Ack)

@@ -5,25 +5,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-use arc_swap::ArcSwap;
+use arc_swap::ArcSwapOption;
 use parking_lot::{Mutex, RwLock};
-use shoal_replication::control::{Input, Memory};
 use shoal_replication::local::{Command, Notice};
 use shoal_replication::timing::Multiplier;
 use shoal_replication::transaction::CommitId;
-use shoal_replication::{Config, Instance, Loss, Routes, View};
+use shoal_replication::views::{Input, Memory, Owners, Roster};
+use shoal_replication::{Config, Instance, Loss, Routes, Update};
 use shoal_runtime::NodeClock;
 use shoal_store::Store;
 use shoal_telemetry::Metrics;
 use shoal_types::{Slot, SlotSet};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
+use tracing::info;
 
 use crate::journal::SharedJournal;
 use crate::numbers::Numbers;
 use crate::open::OpenTransactions;
 use crate::outbox::Outbox;
+use crate::views::Order;
 
 pub(crate) struct Context {
     pub(crate) config: Config,
@@ -33,7 +37,9 @@ pub(crate) struct Context {
     /// It is cleared whenever a row changes, or whether this node serves it. It is locked after
     /// `routes`.
     pub(crate) groups: Mutex<Option<Groups>>,
-    pub(crate) view: ArcSwap<View>,
+    pub(crate) installed: ArcSwapOption<Installed>,
+    /// The [`Instance`] of the next member of the ring.
+    pub(crate) successor: AtomicU64,
     pub(crate) multiplier: Mutex<Multiplier>,
     /// See [`Replicas::changed`](crate::Replicas::changed).
     pub(crate) changed: Notify,
@@ -50,9 +56,15 @@ pub(crate) struct Context {
     pub(crate) losses: Mutex<BTreeMap<Loss, SlotSet>>,
     pub(crate) has_losses: Notify,
     /// It must lose nothing. Its length is bounded by a few events for each slot.
-    pub(crate) to_control: UnboundedSender<Input>,
+    pub(crate) to_control: UnboundedSender<Order>,
     pub(crate) clock: NodeClock,
     pub(crate) metrics: Arc<Metrics>,
+}
+
+/// The nodes and the ring of the installed view.
+pub(crate) struct Installed {
+    pub(crate) roster: Arc<Roster>,
+    pub(crate) owners: Arc<Owners>,
 }
 
 /// The slots that have the same route, so that a command on the whole keyspace need not visit each.
@@ -99,9 +111,47 @@ impl Context {
         read(&routes, self.groups.lock().get_or_insert_with(group))
     }
 
+    pub(crate) fn publish(&self, update: Update) {
+        let mut routes = self.routes.write();
+        if let Update::Row(..) = update {
+            self.metrics.elections.inc();
+        }
+        if let Update::Row(..) | Update::Serving(..) = update {
+            *self.groups.lock() = None;
+            self.changed.notify_one();
+        }
+        routes.apply(update);
+    }
+
+    /// Returns the result of `read` for the nodes that should hold `slot`. Without a view, none should.
+    pub(crate) fn with_owners<T>(&self, slot: Slot, read: impl FnOnce(&[Instance]) -> T) -> T {
+        let installed = self.installed.load();
+        read(installed.as_ref().map_or(&[], |view| view.owners.of(slot)))
+    }
+
+    pub(crate) fn install(&self, roster: Arc<Roster>, owners: Arc<Owners>) {
+        let me = self.config.me;
+        let members = Vec::from_iter(roster.active().map(|member| member.instance));
+        let later = members.iter().skip_while(|node| **node != me).skip(1);
+        let successor = later.chain(&members).next().unwrap_or(&me);
+        self.successor.store(successor.0, Relaxed);
+
+        let policy = roster.policy();
+        if self.store.set_policy(policy) {
+            info!(%policy, "applying the strictest --eviction-policy of all nodes");
+        }
+        self.installed
+            .store(Some(Arc::new(Installed { roster, owners })));
+        self.changed.notify_one();
+    }
+
     /// Passes an input to `Control`.
     pub(crate) fn tell(&self, input: Input) {
+        self.order(Order::Input(input));
+    }
+
+    pub(crate) fn order(&self, order: Order) {
         // Sending fails only once the node has stopped.
-        let _ = self.to_control.send(input);
+        let _ = self.to_control.send(order);
     }
 }

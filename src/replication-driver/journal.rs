@@ -180,25 +180,22 @@ impl SharedJournal {
                 let change = Change::Removed(victim.key.clone(), [event][..].into());
                 self.append(slot, [change]);
             }
-            logs::Change::Purge(_) => self.append(slot, [Change::Gap(slot)]),
+            logs::Change::Restart | logs::Change::Purge(_) => {
+                self.append(slot, [Change::Gap(slot)]);
+            }
             logs::Change::None | logs::Change::Prepare(_) | logs::Change::End(..) => {}
         }
     }
 
-    /// Notes that this node has begun or ceased to be the slot's primary. An election can commit
-    /// records, and a merge deletes keys.
-    pub(crate) fn record_election(&self, slot: Slot) {
-        if !is_injected("merge-without-gap") {
-            self.append(slot, [Change::Gap(slot)]);
-        }
+    /// Notes that this node has begun or ceased to be the slot's primary. A failover can commit
+    /// records.
+    pub(crate) fn record_failover(&self, slot: Slot) {
+        self.append(slot, [Change::Gap(slot)]);
     }
 
     /// Notes that keys of the slot have changed without events.
     pub(crate) fn record_loss(&self, slot: Slot) {
-        // This is a gap too, and would hide the injected bug in a merge.
-        if !is_injected("merge-without-gap") {
-            self.append(slot, [Change::Lost(slot)]);
-        }
+        self.append(slot, [Change::Lost(slot)]);
     }
 
     /// Answers all polls at once from now on. Returns whether there have lately been any.

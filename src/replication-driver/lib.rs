@@ -9,7 +9,7 @@
 //! | module | responsibility |
 //! | --- | --- |
 //! | `shard` | reads and writes under one lock, and the outputs of `Logs` |
-//! | `control` | runs `Control` on the control thread |
+//! | `views` | runs `Control` on the control thread |
 //! | `outbox` | one ordered stream of packets for each peer and lane |
 //! | `transfer`, `pieces` | digests and chunks |
 //! | `restart` | saves and loads the replicas |
@@ -24,7 +24,6 @@
 
 mod commits;
 mod context;
-mod control;
 mod journal;
 mod maintenance;
 mod memory;
@@ -38,34 +37,32 @@ mod pieces;
 mod restart;
 mod shard;
 mod transfer;
+mod views;
 mod watches;
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 use shoal_link::Lane;
-use shoal_replication::control::Input;
 use shoal_replication::timing::{HEARTBEAT_MS, Multiplier};
 use shoal_replication::transaction::{CommitId, TransactionId};
-use shoal_replication::{Config, Instance, Loss, Routes, Row, Status, View};
-use shoal_ring::Ring;
+use shoal_replication::views::{Control, Input, Member, Settings, Standing};
+use shoal_replication::{Config, Instance, Loss, Routes, Row};
 use shoal_runtime::{NodeClock, Threads, critical_forever, task};
 use shoal_store::{Store, StoreConfig, Sweep};
 use shoal_telemetry::Metrics;
-use shoal_types::{NodeId, Slot, SlotSet, UptimeMs, is_injected};
+use shoal_types::{Slot, SlotSet, UptimeMs};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
 use tracing::debug;
 
 use self::context::Context;
-use self::control::ControlPlane;
 use self::journal::SharedJournal;
 pub use self::journal::{COVER_MS, Change, Changes, Poll};
 pub use self::numbers::{Numbers, Reservation};
@@ -75,9 +72,10 @@ pub use self::outbox::{Envelope, Peer, Transport};
 pub use self::outcome::{Answer, Attempt, Outcome, Probed, Refusal, Retry, Sink};
 use self::pacing::Pacer;
 pub use self::payload::{ControlMessage, DataMessage};
-pub use self::restart::{Loaded, Restored, SavedRecord, Stopped};
+pub use self::restart::{Format, Loaded, SavedRecord, Stopped};
 use self::shard::Shards;
 pub use self::shard::{Claim, Evaluated, LockedShard};
+pub use self::views::{Heir, Views};
 
 /// A shard's backlog may take `1 / BACKLOG_SHARE` of its memory, within this range.
 const BACKLOG_BYTES: [usize; 2] = [1 << 20, 2 << 20];
@@ -86,10 +84,10 @@ const BACKLOG_SHARE: usize = 64;
 pub const BATCH_OPERATIONS_MAX: usize = 1000;
 
 /// The settings of [`Replicas`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct ReplicasConfig {
     /// This node.
-    pub me: Instance,
+    pub me: Member,
     /// `--copies`.
     pub copies: NonZeroU8,
     /// `--quorum`.
@@ -101,6 +99,8 @@ pub struct ReplicasConfig {
     pub simulated_transfer_rate: Option<usize>,
     /// The store's limits.
     pub store: StoreConfig,
+    /// `--join-timeout`.
+    pub join_timeout: Duration,
 }
 
 /// How far this node's slots are from where the ring wants them.
@@ -123,15 +123,13 @@ impl Placement {
 pub struct Replicas {
     context: Arc<Context>,
     shards: Arc<Shards>,
-    control: Arc<ControlPlane>,
+    views: Arc<Views>,
     slots: SlotSet,
-    /// The [`Instance`] of the next member of the ring, in the order of node IDs.
-    successor: AtomicU64,
 }
 
 impl Replicas {
     /// Creates empty replicas, and spawns their tasks. The node takes no part in the protocol
-    /// before [`Replicas::join`].
+    /// before [`Views::begin`].
     pub fn start(
         ReplicasConfig {
             me,
@@ -140,6 +138,7 @@ impl Replicas {
             repair_delay,
             simulated_transfer_rate,
             store,
+            join_timeout,
         }: ReplicasConfig,
         transport: Arc<dyn Transport>,
         threads: &Threads,
@@ -155,10 +154,10 @@ impl Replicas {
             started_unix_s: (clock.wall_at(UptimeMs::default()).0 / 1000) as u32,
             batch_requests: BATCH_OPERATIONS_MAX as u64,
             repair_delay_ms: repair_delay.as_millis() as u64,
-            ..Config::new(me, copies)
+            ..Config::new(me.instance, copies)
         };
 
-        let (to_control, inputs) = unbounded_channel();
+        let (to_control, orders) = unbounded_channel();
         let (to_shards, commands) = unbounded_channel();
         let (to_pacer, steps) = unbounded_channel();
         let context = Arc::new(Context {
@@ -166,11 +165,12 @@ impl Replicas {
             journal: SharedJournal::new(store.bytes_max()),
             store,
             routes: RwLock::new(Routes::new(config)),
-            view: Arc::new(View::new(Vec::new(), Vec::new(), 0)).into(),
+            installed: None.into(),
+            successor: config.me.0.into(),
             multiplier: <_>::default(),
             groups: None.into(),
             changed: Notify::new(),
-            outbox: Outbox::new(me, transport, clock.clone()),
+            outbox: Outbox::new(config.me, transport, clock.clone()),
             numbers: Numbers::default(),
             open: <_>::default(),
             polls: <_>::default(),
@@ -184,14 +184,11 @@ impl Replicas {
         });
 
         let shards = Arc::new(Shards::new(context.clone(), Pacer::new(to_pacer)));
-        let control = Arc::new(ControlPlane::new(context.clone(), to_shards));
+        let settings = Settings::new(config, me, join_timeout.as_millis() as u64);
+        let views = Arc::new(Views::new(context.clone(), settings, to_shards));
 
-        threads.on_control(|| {
-            tasks.spawn(task(critical_forever(
-                "elections",
-                control.clone().run(inputs),
-            )))
-        });
+        let running = critical_forever("views", views.clone().run(orders));
+        threads.on_control(|| tasks.spawn(task(running)));
         tasks.spawn(task(critical_forever(
             "replication",
             shards.clone().obey(commands),
@@ -214,65 +211,21 @@ impl Replicas {
         Replicas {
             context,
             shards,
-            control,
+            views,
             slots: Slot::all().take(Slot::used()).collect(),
-            successor: me.0.into(),
         }
     }
 
-    /// Starts to vote and to hold slots. The last view must have the nodes of the cluster that has
-    /// admitted this one.
-    pub fn join(&self) {
-        self.control.start();
-    }
-
-    /// Reports the known nodes, in the order of their IDs, the ring, which must be among them, and
-    /// whether gossip suspects any.
-    pub fn set_view(&self, nodes: Vec<(Peer, Status)>, ring: &Ring, has_suspect: bool) {
-        let instances: BTreeMap<&NodeId, _> = nodes
-            .iter()
-            .map(|(peer, _)| (&peer.id, peer.instance))
-            .collect();
-        let statuses = nodes
-            .iter()
-            .map(|(peer, status)| (peer.instance, *status))
-            .collect();
-        let view = View::of_ring(statuses, ring, |id| instances[id]);
-        let view = Arc::new(if has_suspect || is_injected("tie-without-suspect") {
-            view
-        } else {
-            view.without_suspects()
-        });
-
-        let members = ring.members().iter().map(|id| instances[id]);
-        let successor = members
-            .clone()
-            .skip_while(|node| *node != self.me())
-            .skip(1)
-            .chain(members)
-            .next();
-        self.successor
-            .store(successor.unwrap_or(self.me()).0, Relaxed);
-
-        self.context
-            .outbox
-            .set_peers(nodes.into_iter().map(|(peer, _)| peer));
-        if self.context.view.swap(view.clone()) != view {
-            self.context.changed.notify_one();
-            self.context.tell(Input::View(view));
-        }
-    }
-
-    /// Changes `--quorum`.
-    pub fn set_quorum(&self, quorum: usize) {
-        self.context.tell(Input::Quorum(quorum));
+    /// The control plane.
+    pub fn views(&self) -> &Views {
+        &self.views
     }
 
     /// Renews the leases now, so that they share a write with another heartbeat. Call this on the
     /// control thread.
     pub fn heartbeat(&self, multiplier: Multiplier) {
         *self.context.multiplier.lock() = multiplier;
-        self.control.heartbeat();
+        self.views.heartbeat();
     }
 
     /// Ends the current repair delay at every node that receives the message.
@@ -281,11 +234,6 @@ impl Replicas {
         self.context
             .outbox
             .broadcast(Lane::Control, &ControlMessage::RepairNow);
-    }
-
-    /// Leaves every ISR that has another member.
-    pub fn resign(&self) {
-        self.context.tell(Input::Resign);
     }
 
     /// Handles a packet from another node. One of the control lane must be handled on the control
@@ -304,9 +252,8 @@ impl Replicas {
             return;
         }
         let handled = if lane == Lane::Control {
-            packet
-                .decode()
-                .map(|messages| self.control.receive(from, messages))
+            let messages = packet.decode();
+            messages.map(|messages| self.views.receive(from, messages))
         } else {
             self.shards.receive_packet(from, packet)
         };
@@ -379,6 +326,13 @@ impl Replicas {
         std::mem::take(&mut self.context.losses.lock())
     }
 
+    /// Adds every slot to the next [`Replicas::losses`], because this node has started over.
+    pub fn report_start_over(&self) {
+        let mut losses = self.context.losses.lock();
+        losses.insert(Loss::Replicas, self.slots.clone());
+        self.context.has_losses.notify_one();
+    }
+
     /// Returns whether any node has just said that it runs a bulk transaction, which holds its locks
     /// for long.
     pub fn has_bulk_transaction(&self) -> bool {
@@ -426,7 +380,7 @@ impl Replicas {
         self.context.outbox.peer(instance)
     }
 
-    /// Returns the last row of `slot` that this node has committed.
+    /// Returns the row of `slot` in the installed view.
     pub fn row(&self, slot: Slot) -> Option<Row> {
         self.context.routes.read().row(slot).cloned()
     }
@@ -457,7 +411,7 @@ impl Replicas {
     /// else the primary. Reads that go to the same node share their frames, and each node has
     /// another successor.
     pub fn first_reader(&self, row: &Row) -> usize {
-        let preferred = [self.me(), Instance(self.successor.load(Relaxed))];
+        let preferred = [self.me(), Instance(self.context.successor.load(Relaxed))];
         preferred
             .iter()
             .find_map(|node| row.isr.iter().position(|member| member == node))
@@ -473,15 +427,18 @@ impl Replicas {
     pub fn is_degraded(&self, slot: Slot, row: &Row) -> bool {
         // The first test saves most writes a cache miss.
         row.isr.len() < self.context.config.copies.get().into()
-            && row.isr.len() < self.context.view.load().owners(slot).len()
+            && row.isr.len() < self.context.with_owners(slot, <[_]>::len)
     }
 
-    /// Returns whether every member of `row` counts as dead.
-    pub fn is_lost(&self, row: &Row) -> bool {
-        let view = self.context.view.load();
-        row.isr
-            .iter()
-            .all(|member| view.status(*member) == Some(Status::Dead))
+    /// Returns the nodes of `row`, if all of them are former members.
+    pub fn former_nodes(&self, row: &Row) -> Option<Vec<(Member, Standing)>> {
+        let installed = self.context.installed.load();
+        let roster = &installed.as_ref()?.roster;
+        let former = |node: &Instance| {
+            let known = roster.get(*node);
+            known.filter(|(_, standing)| !standing.is_member()).cloned()
+        };
+        row.isr.iter().map(former).collect()
     }
 
     /// Groups those of `slots` that have a row by their primaries.
@@ -544,9 +501,11 @@ impl Replicas {
         }
     }
 
-    /// Returns the nodes that are alive or leaving.
+    /// Returns the members of the installed view.
     pub fn running(&self) -> Vec<Instance> {
-        self.context.view.load().running().collect()
+        let installed = self.context.installed.load();
+        let members = installed.iter().flat_map(|view| view.roster.members());
+        members.collect()
     }
 
     /// Returns how often this node has begun to serve a slot; see [`LockedShard::validate`].
@@ -562,14 +521,16 @@ impl Replicas {
 
     /// Compares the slot table with the ring. It visits every slot.
     pub fn placement(&self) -> Placement {
-        let view = self.context.view.load();
-        let routes = self.context.routes.read();
-        let has_stalled = routes.has_stalled(self.context.clock.uptime_ms());
         let mut placement = Placement::default();
+        let Some(view) = self.context.installed.load_full() else {
+            return placement;
+        };
+
+        let routes = self.context.routes.read();
         for slot in self.slots.iter() {
-            let owners = view.owners(slot);
+            let owners = view.owners.of(slot);
             let isr = routes.row(slot).map_or(&[][..], |row| &row.isr);
-            if owners.contains(&self.me()) && (has_stalled || !routes.is_serving(slot)) {
+            if owners.contains(&self.me()) && !routes.is_serving(slot) {
                 placement.missing += 1;
             }
             if isr.contains(&self.me()) && isr != owners {
@@ -581,24 +542,14 @@ impl Replicas {
 
     /// Returns the number of missing slots that this node does not copy for lack of memory.
     pub fn waiting_slots(&self) -> usize {
-        self.control
-            .inspect(|control| control.waiting_slots().count())
-            .unwrap_or(0)
-            .max(self.stopped_slots())
+        let waiting = self.views.inspect(Control::waiting_slots);
+        waiting.unwrap_or(0).max(self.stopped_slots())
     }
 
     /// Returns the number of those that no eviction and no delay makes room for.
     pub fn stopped_slots(&self) -> usize {
         let memory = self.shards.memory.recent_shortage();
-        self.control
-            .inspect(|control| control.stopped_slots(memory).count())
-            .unwrap_or(0)
-    }
-
-    /// Returns whether a leaving node can exit without loss.
-    pub fn is_drained(&self) -> bool {
-        self.control
-            .inspect(shoal_replication::Control::is_drained)
-            .unwrap_or(true)
+        let stopped = self.views.inspect(|control| control.stopped_slots(memory));
+        stopped.unwrap_or(0)
     }
 }

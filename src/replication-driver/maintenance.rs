@@ -1,5 +1,5 @@
 //! The periodic work of the shards: ticks, expiration, freeing flushed entries and large
-//! collections, and changes of the memory budget.
+//! collections, and changes of the memory budget and of the eviction policy.
 //!
 //! Invariant: no read depends on this work, because expired and flushed entries are hidden until
 //! they are freed.
@@ -48,6 +48,7 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         maintain_transactions(&shards);
         shards.memory.measure();
 
+        repeat(next_tick, || store.refile().then_some(1)).await;
         repeat(next_tick, || store.resize(clock.uptime_ms()).then_some(1)).await;
         repeat(next_tick, || {
             sweep(&shards, &mut next_shard, Sweep::Dense, STEP_VISITS).then_some(1)

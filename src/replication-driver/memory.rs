@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, RwLock};
-use shoal_replication::control::{Input, Memory};
 use shoal_replication::logs::Chunk;
+use shoal_replication::views::{Input, Memory};
 use shoal_store::{ShardGuard, cost_of};
 use shoal_types::{Room, Slot, UptimeMs};
 

@@ -1,4 +1,4 @@
-//! The numbers of a coordinator's requests, and its watermark (rule 3).
+//! The numbers of a coordinator's requests, and its watermark (rule 2 of the logs).
 //!
 //! Invariant: the watermark never decreases, and is at most the number of any request that may be
 //! retried.

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use shoal_link::{BATCH_BYTES_MAX, Lane, LinkError, Packet};
 use shoal_replication::Instance;
+use shoal_replication::views::{Member, Vote};
 use shoal_runtime::{NodeClock, run_to_completion, spawn_critical};
 use shoal_types::NodeId;
 use tokio::sync::Notify;
@@ -41,6 +42,16 @@ pub struct Peer {
     pub address: SocketAddr,
 }
 
+impl From<&Member> for Peer {
+    fn from(member: &Member) -> Peer {
+        Peer {
+            id: member.id.clone(),
+            instance: member.instance,
+            address: member.address,
+        }
+    }
+}
+
 /// Messages from one process to another.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Envelope {
@@ -63,6 +74,9 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns the size of the largest value that can be sent to a peer, if that is known.
     fn value_bytes_max(&self, to: &Peer) -> Option<usize>;
+
+    /// Writes this node's vote to its lifelines, without waiting.
+    fn write_vote(&self, vote: &Vote);
 }
 
 pub(crate) struct Outbox {
@@ -129,6 +143,10 @@ impl Outbox {
         };
         self.streams
             .store(Arc::new(peers.map(streams_to).collect()));
+    }
+
+    pub(crate) fn write_vote(&self, vote: &Vote) {
+        self.transport.write_vote(vote);
     }
 
     pub(crate) fn peer(&self, instance: Instance) -> Option<Peer> {

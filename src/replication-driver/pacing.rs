@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The period over which their time is averaged. A request can wait for a quarter of it at each hop.
 const PERIOD: Duration = Duration::from_millis(4);
 /// A transfer costs about this many times what its steps take. The rest is spent on other tasks: its
-/// packets, its elections, and the records of its evictions.
+/// packets, its start, and the records of its evictions.
 const TOTAL_PER_STEP: u32 = 2;
 /// Clients count as active for this long after a request.
 const ACTIVE_MS: u64 = 1000;
@@ -155,10 +155,11 @@ fn next_step(waiting: &VecDeque<Step>, outbox: &Outbox) -> Option<usize> {
 
 /// A learner repeats a request that has no answer yet. That takes the place of the one that waits.
 fn enqueue(waiting: &mut VecDeque<Step>, step: Step) {
-    let is_repeated = |other: &&mut Step| match (&step, &**other) {
-        (Step::Ask(_, new), Step::Ask(_, old)) => new.slot == old.slot,
-        _ => false,
+    let Step::Ask(_, new) = &step else {
+        return waiting.push_back(step);
     };
+    let is_repeated =
+        |other: &&mut Step| matches!(other, Step::Ask(_, old) if old.slot == new.slot);
     match waiting.iter_mut().find(is_repeated) {
         Some(place) => *place = step,
         None => waiting.push_back(step),

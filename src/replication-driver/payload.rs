@@ -12,7 +12,7 @@ use shoal_commands::KeyUpdate;
 use shoal_link::BULK_BYTES;
 use shoal_replication::logs::{Change, Wire};
 use shoal_replication::transaction::{Open, Signal, TransactionId, Verdict};
-use shoal_replication::{Payload, control, logs};
+use shoal_replication::{Payload, logs, views};
 use shoal_store::DropReason;
 use shoal_types::{
     Delta, Entry, Events, Key, Kind, Position, Scope, Slot, Splice, Version, splitmix,
@@ -30,7 +30,7 @@ const LARGE_DISCOUNT: usize = 16;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ControlMessage {
     /// For `Control`.
-    Protocol(control::Message),
+    Protocol(views::Message),
     /// An operator has ended the repair delay.
     RepairNow,
 }
@@ -174,19 +174,18 @@ impl Payload for Cache {
         })
     }
 
-    fn trim(effects: &mut Effects, deletion: &Change<Cache>) {
-        let Effects::Writes(writes) = effects else {
-            return;
-        };
-        writes.retain(|Effect { key, .. }| match deletion {
-            Change::Effects(Effects::Flush(scopes, _)) => {
-                !scopes.iter().any(|scope| scope.covers(key.as_bytes()))
-            }
-            Change::Purge(purge) => !purge
-                .keys
-                .contains(key.as_bytes(), key_hash(key.position())),
-            _ => true,
-        });
+    fn is_flush(effects: &Effects) -> bool {
+        matches!(effects, Effects::Flush(..))
+    }
+
+    fn trim(effects: &mut Effects, flush: &Effects) {
+        if let (Effects::Writes(writes), Effects::Flush(scopes, _)) = (effects, flush) {
+            writes.retain(|write| {
+                !scopes
+                    .iter()
+                    .any(|scope| scope.covers(write.key.as_bytes()))
+            });
+        }
     }
 
     fn reply_of(verdict: Verdict) -> Recorded {
@@ -291,11 +290,6 @@ pub(crate) fn fingerprint(position: Position, version: Version) -> u64 {
         splitmix::mix(u64::from(position) ^ splitmix::mix(version.time()))
             ^ u64::from(version.tiebreaker()),
     )
-}
-
-/// The hash of a key in a [`WriteSet`](shoal_replication::WriteSet).
-pub(crate) fn key_hash(position: Position) -> u16 {
-    u64::from(position) as u16
 }
 
 impl Borrow<Key> for Victim {

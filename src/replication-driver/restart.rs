@@ -1,6 +1,6 @@
-//! Turns the replicas of a stopped node into packets, and those back into replicas (rule 12).
+//! Turns the replicas of a stopped node into packets, and those back into replicas.
 //!
-//! Invariant: a loaded entry is no replica before [`Loaded::restore`], which hides those of all
+//! Invariant: a loaded entry is no replica before [`Loaded::inherit`], which frees those of all
 //! other slots.
 
 use std::collections::BTreeMap;
@@ -8,10 +8,10 @@ use std::iter;
 
 use serde::{Deserialize, Serialize};
 use shoal_link::{Packet, PacketError};
-use shoal_replication::Row;
-use shoal_replication::control::Input;
+use shoal_replication::Epoch;
+use shoal_replication::format1::{self, History};
 use shoal_replication::logs::Saved;
-use shoal_replication::restart::{Rejection, Restore};
+use shoal_replication::views::{Header, Import};
 use shoal_store::{Listed, ShardGuard, Store, cost_of};
 use shoal_types::{Entry, Key, Moment, Slot, SlotSet, UptimeMs};
 
@@ -20,30 +20,37 @@ use crate::payload::Cache;
 use crate::pieces::{Piece, Prefixes, is_split};
 use crate::transfer::{self, CHUNK_BYTES};
 
+/// The format of a file.
+#[derive(Clone, Copy)]
+pub enum Format {
+    /// See [`format1`].
+    First,
+    /// The one that this release writes.
+    Current,
+}
+
 /// What a packet of a file contains. The order of variants and fields defines the file's format.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum SavedRecord {
+pub enum SavedRecord<S = Saved<Cache>> {
     /// An entry, with the milliseconds since its last use.
     Entry(Key, Entry, u64),
     /// The next elements of a large collection.
     Piece(Box<Piece>),
     /// Follows the last entry of its slot, so a slot without it is incomplete.
-    Replica(Box<SavedReplica>),
+    Replica(Box<SavedReplica<S>>),
 }
 
 /// All that a member has of a slot, except for the entries.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct SavedReplica {
+pub struct SavedReplica<S = Saved<Cache>> {
     pub(crate) slot: Slot,
-    pub(crate) state: Saved<Cache>,
+    pub(crate) state: S,
     /// See [`Entries::version_time`](crate::payload::Entries::version_time).
     pub(crate) version_time: u64,
 }
 
-/// The state of a node that no longer votes or acknowledges.
+/// The replicas of a node that no longer votes or acknowledges.
 pub struct Stopped {
-    /// The row of each slot.
-    pub rows: Vec<Option<Row>>,
     /// Those of which this node is the primary come first. If the files of all nodes are cut short,
     /// they then have different slots.
     replicas: Vec<SavedReplica>,
@@ -55,39 +62,27 @@ pub struct Loaded {
     prefixes: Prefixes,
     /// The slots whose entries cannot be evicted, and do not fit.
     skipped: SlotSet,
+    /// For a file of format 1, the history of each replica.
+    histories: BTreeMap<Slot, History>,
     /// Whether the entries come from a store with this policy, and no more memory. They then count as
     /// fitting, although their hash tables may now take a little more.
     pub has_fit_before: bool,
 }
 
-/// What has become of the saved slots.
-#[derive(Debug, Default)]
-pub struct Restored {
-    /// The number of slots that are replicas again.
-    pub restored: usize,
-    /// The number of those that do not fit.
-    pub skipped: usize,
-    /// The reason of each other slot that was loaded.
-    pub rejected: Vec<Rejection>,
-}
-
 impl Replicas {
-    /// Calls no election from now on, because this node has left the cluster.
-    pub fn exit(&self) {
-        self.context.tell(Input::Exit);
-    }
-
-    /// Gives up the slot table and all replicas. Returns `None` if this node has never joined. The
-    /// tasks of [`Replicas::start`] must have ended, or they would free the entries.
-    pub fn stop(&self) -> Option<Stopped> {
-        let rows = self.control.stop()?.into_rows();
+    /// Gives up the vote and all replicas. Also returns the header of the file, and the time before
+    /// which no heir may find that. Returns `None` if this node has not voted. The tasks of
+    /// [`Replicas::start`] must have ended, or they would free the entries.
+    pub fn stop(&self) -> Option<(Header, UptimeMs, Stopped)> {
+        let (header, leases_end) = self.views.save()?;
         let saved = self.slots.iter();
         let mut replicas = Vec::from_iter(saved.filter_map(|slot| self.lock(slot, 0).save(slot)));
-        replicas.sort_by_key(|replica| {
-            let row = rows[replica.slot.index()].as_ref();
-            row.is_none_or(|row| row.primary() != self.me())
+        // A file that is cut short then has whole groups.
+        replicas.sort_by_cached_key(|replica| {
+            let row = self.row(replica.slot);
+            row.map(|row| (row.primary() != self.me(), row.isr))
         });
-        Some(Stopped { rows, replicas })
+        Some((header, leases_end, Stopped { replicas }))
     }
 }
 
@@ -128,6 +123,7 @@ impl Default for Loaded {
             replicas: BTreeMap::new(),
             prefixes: Prefixes::default(),
             skipped: SlotSet::empty(),
+            histories: BTreeMap::new(),
             has_fit_before: false,
         }
     }
@@ -147,11 +143,19 @@ impl Loaded {
     pub fn add(
         &mut self,
         store: &Store,
-        packet: Packet,
+        (packet, format): (Packet, Format),
         saved_at: Moment,
         now: UptimeMs,
     ) -> Result<(), PacketError> {
-        for record in packet.decode()? {
+        let records = match format {
+            Format::Current => packet.decode()?,
+            Format::First => {
+                let records = packet.decode()?.into_iter();
+                records.map(|record| self.migrate(record)).collect()
+            }
+        };
+
+        for record in records {
             match record {
                 SavedRecord::Entry(key, entry, idle_ms) => {
                     self.put(store, &key, &entry, saved_at - idle_ms, now);
@@ -173,35 +177,51 @@ impl Loaded {
         Ok(())
     }
 
-    /// Returns what [`Loaded::restore`] will make of the slots.
-    pub fn outcome(&self, restore: &Restore) -> Restored {
-        let mut outcome = Restored::default();
-        for (slot, saved) in &self.replicas {
-            match restore.check(*slot, &saved.state) {
-                Ok(()) if self.skipped.contains(*slot) => outcome.skipped += 1,
-                Ok(()) => outcome.restored += 1,
-                Err(rejection) => outcome.rejected.push(rejection),
-            }
-        }
-        outcome
+    /// Returns the epoch of each replica that fits.
+    pub fn epochs(&self) -> BTreeMap<Slot, Epoch> {
+        let replicas = self.replicas.iter();
+        let whole = replicas.filter(|(slot, _)| !self.skipped.contains(**slot));
+        whole
+            .map(|(slot, saved)| (*slot, saved.state.epoch()))
+            .collect()
     }
 
-    /// Makes replicas of the slots that `restore` accepts, and deletes the entries of all others.
-    /// Call this just before [`Replicas::join`].
-    pub fn restore(mut self, replicas: &Replicas, restore: &Restore) {
-        for (slot, row) in restore.rows() {
-            replicas.context.tell(Input::Row(slot, row));
-        }
+    /// Drops the replicas for which the files of an `import` do not vouch, and returns their slots.
+    pub fn retain_vouched(&mut self, import: &Import) -> Vec<Slot> {
+        let is_vouched = |slot: &Slot| import.vouches(*slot, &self.histories[slot]);
+        let dropped = self.replicas.extract_if(.., |slot, _| !is_vouched(slot));
+        dropped.map(|(slot, _)| slot).collect()
+    }
 
+    /// Makes the stopped replicas of an heir, deletes all other entries, and returns the epochs for
+    /// [`Views::begin`](crate::Views::begin).
+    pub fn inherit(mut self, replicas: &Replicas) -> BTreeMap<Slot, Epoch> {
+        let mut epochs = BTreeMap::new();
         for slot in Slot::all() {
             let mut shard = replicas.lock(slot, 0);
             if let Some(saved) = self.replicas.remove(&slot)
-                && restore.check(slot, &saved.state).is_ok()
                 && !self.skipped.contains(slot)
             {
-                shard.restore(saved);
+                epochs.insert(slot, shard.inherit(saved));
             }
             shard.free(slot);
+        }
+        epochs
+    }
+
+    fn migrate(&mut self, record: SavedRecord<format1::Saved<Cache>>) -> SavedRecord {
+        match record {
+            SavedRecord::Entry(key, entry, idle_ms) => SavedRecord::Entry(key, entry, idle_ms),
+            SavedRecord::Piece(piece) => SavedRecord::Piece(piece),
+            SavedRecord::Replica(old) => {
+                let (state, history) = old.state.migrate();
+                self.histories.insert(old.slot, history);
+                SavedRecord::Replica(Box::new(SavedReplica {
+                    slot: old.slot,
+                    state,
+                    version_time: old.version_time,
+                }))
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use std::num::NonZeroU8;
 
 use shoal_types::Slot;
 
-use crate::{Condition, History, Instance, timing};
+use crate::{Condition, Instance, timing};
 
 /// The settings and bounds of one node.
 #[derive(Clone, Copy, Debug, Hash)]
@@ -14,26 +14,23 @@ pub struct Config {
     pub me: Instance,
     /// The size of a full ISR: `--copies`.
     pub copies: NonZeroU8,
-    /// `--quorum`, until [`Input::Quorum`](crate::control::Input::Quorum) changes it. From 2
-    /// on, the node is strict; see [`Quorum`](crate::Quorum).
+    /// `--quorum`, until [`Input::Quorum`](crate::views::Input::Quorum) changes it: fewer nodes found
+    /// no cluster.
     pub quorum: usize,
-    /// The Unix time, in seconds, at which the node's uptime was 0. It only numbers epochs.
+    /// The Unix time, in seconds, at which the node's uptime was 0. It only dates a new cluster.
     pub started_unix_s: u32,
     /// The number of slots, from 1 to [`Slot::COUNT`]. Only tests use fewer.
     pub slots: usize,
-    /// The number of epochs in a history, from 2 to [`History::EPOCHS_MAX`]. Only tests use fewer.
-    pub history_epochs: usize,
     /// The memory of one shard for backlogs and keys pending eviction. Results get as much again.
     /// At either bound, writes wait.
     pub backlog_bytes_max: usize,
     /// How many of a coordinator's oldest requests may use twice that memory. A batch must fit, or
     /// the results of later batches would leave it one request for each round trip.
     pub batch_requests: u64,
-    /// How many slots a node learns at a time, and how many it stops at a time for elections that
-    /// can wait.
+    /// How many slots a node learns at a time.
     pub batch_slots: usize,
-    /// How long a dead node is expected back. Meanwhile, a learner uses only free memory, and a
-    /// strict node does not restart the dead one's slots.
+    /// How long a dead node is expected back. Meanwhile, a learner uses only free memory, and the
+    /// slots that only it has do not restart.
     pub repair_delay_ms: u64,
     /// [`timing::LAG_MS`]. The checker raises it in scenarios where a slow message is not to count
     /// as a fault.
@@ -52,7 +49,6 @@ impl Config {
             quorum: 0,
             started_unix_s: 0,
             slots: Slot::used(),
-            history_epochs: History::EPOCHS_MAX,
             backlog_bytes_max: 1 << 20,
             batch_requests: 1,
             batch_slots: 256,

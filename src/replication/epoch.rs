@@ -18,13 +18,14 @@ impl Instance {
     }
 }
 
-/// One attempt to elect a slot's ISR: a ballot in Paxos, or a term in Raft. The default precedes
+/// One attempt to form a view: a ballot in Paxos, or a term in Raft. The default precedes
 /// all others.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(u64);
 
 impl Epoch {
     /// Returns the epoch that precedes all others with this counter.
+    #[cfg(test)]
     pub(crate) fn at(counter: u32) -> Epoch {
         Epoch(u64::from(counter) << 32)
     }
@@ -55,10 +56,10 @@ pub struct Position {
     pub sequence: u64,
 }
 
-/// The outcome of an election: who holds a slot in one epoch.
+/// The nodes that have a slot, according to a view.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Row {
-    /// The epoch of the election.
+    /// The view in which the slot's group last changed.
     pub epoch: Epoch,
     /// The in-sync replica set, primary first. It is never empty.
     #[serde(deserialize_with = "non_empty")]
@@ -77,9 +78,7 @@ impl Row {
 }
 
 /// Deserializes an ISR.
-pub(crate) fn non_empty<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<Arc<[Instance]>, D::Error> {
+fn non_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<[Instance]>, D::Error> {
     let isr = Arc::<[Instance]>::deserialize(deserializer)?;
     if isr.is_empty() {
         Err(D::Error::invalid_length(0, &"at least one node"))

@@ -3,26 +3,18 @@
 
 mod condition;
 mod config;
-pub mod control;
 mod epoch;
-mod lineage;
+pub mod format1;
 pub mod local;
 pub mod logs;
-mod quorum;
-pub mod restart;
 mod routes;
 pub mod timing;
 pub mod transaction;
-mod view;
-mod write_set;
+pub mod views;
 
 pub use self::condition::Condition;
 pub use self::config::Config;
-pub use self::control::Control;
 pub use self::epoch::{Epoch, Instance, Position, Row};
-pub use self::lineage::History;
-pub use self::logs::{Logs, Payload};
-pub use self::quorum::Quorum;
+pub use self::logs::{Logs, Loss, Payload};
 pub use self::routes::{Routes, Update};
-pub use self::view::{Status, View};
-pub use self::write_set::{Keys, Loss, Purge, WriteSet};
+pub use self::views::Control;

@@ -8,20 +8,18 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use crate::lineage::Lineage;
-use crate::{Epoch, Instance, Position, Purge, Row};
+use crate::{Epoch, Instance, Position, Row};
 
 /// From `Control` to the shard of one slot.
 #[derive(Clone, Debug, Hash)]
 pub enum Command {
-    /// Take no part in epochs before this one. If a proposer is given, answer with
-    /// [`Event::Fenced`].
-    Fence(Epoch, Option<Instance>),
+    /// Take no part in epochs before this one, and answer with [`Event::Fenced`].
+    Fence(Epoch),
     /// Send a plan to a node of its ISR, with the records after that node's position.
     Start(Arc<Plan>, Instance, Position),
-    /// The replica's epoch is committed, so its primary may order writes.
+    /// All nodes have started the replica's epoch, so its primary may order writes.
     Activate,
-    /// This epoch was committed without this node, so an older replica is obsolete.
+    /// The group of this epoch is without this node, so an older replica is obsolete.
     Retire(Epoch),
     /// Fetch the slot from the primary of this row.
     Learn(Row),
@@ -41,29 +39,22 @@ pub enum Notice {
 /// From the shard of one slot to `Control`.
 #[derive(Clone, Debug, Hash)]
 pub enum Event {
-    /// The replica, if there is a complete one, has stopped for this epoch and proposer.
-    Fenced(Epoch, Instance, Option<Arc<Summary>>),
-    /// The replica is now a member of the plan's ISR.
-    Started(Arc<Plan>),
-    /// A saved replica is now the only member of the plan's ISR, which no other node knows yet.
-    Restored(Arc<Plan>),
-    /// The replica cannot follow the plan.
-    NotStarted(Arc<Plan>),
+    /// The replica, if there is a complete one, has stopped for this epoch.
+    Fenced(Epoch, Option<Arc<Summary>>),
+    /// The replica is now in the ISR of this epoch.
+    Started(Epoch),
+    /// It cannot follow the plan of this epoch.
+    NotStarted(Epoch),
     /// This node has received the last chunk from the primary of this epoch.
     Learned(Epoch),
-    /// A learner of this node, which is the primary of this epoch, is complete.
-    LearnerReady(Epoch, Instance),
     /// A member has acknowledged nothing for [`LAG_MS`](crate::timing::LAG_MS) while records wait.
     Lagging(Instance),
 }
 
-/// What a proposer needs to know about a complete replica.
-#[derive(Clone, Debug, Hash, Serialize, Deserialize)]
+/// What the start of a group needs to know about a complete replica.
+#[derive(Clone, Debug, Hash)]
 pub struct Summary {
-    /// The last epoch that the replica has started, or that it learns from.
-    pub(crate) row: Row,
-    /// `None` for a learner, which can lack acknowledged writes.
-    pub(crate) lineage: Option<Lineage>,
+    pub(crate) whole_since: Epoch,
     pub(crate) position: Position,
     /// The sequence number just before the backlog.
     pub(crate) trimmed: u64,
@@ -72,27 +63,62 @@ pub struct Summary {
 }
 
 impl Summary {
-    pub(crate) fn is_member_in(&self, epoch: Epoch) -> bool {
-        self.lineage.is_some() && self.row.epoch == epoch
-    }
-
     /// Returns whether the backlog can bring a replica from `position` to the position of this one.
-    pub(crate) fn extends(&self, position: Position) -> bool {
+    fn extends(&self, position: Position) -> bool {
         let covers = |end: &Position| (self.trimmed..=end.sequence).contains(&position.sequence);
         self.epoch_ends
             .iter()
             .any(|end| end.epoch == position.epoch && covers(end))
+    }
+
+    /// Returns `position` if the backlog continues it, and otherwise the start of the backlog.
+    pub(crate) fn backlog_from(&self, position: Position) -> Position {
+        if self.extends(position) {
+            return position;
+        }
+        Position {
+            sequence: self.trimmed,
+            ..self.epoch_ends[0]
+        }
     }
 }
 
 /// The state in which every member of a new ISR starts its epoch.
 #[derive(Clone, Debug, Hash, Serialize, Deserialize)]
 pub struct Plan {
-    pub(crate) proposer: Instance,
     pub(crate) row: Row,
-    pub(crate) lineage: Lineage,
-    /// The end of the proposer's log, or `None` if the slot starts without a replica.
-    pub(crate) position: Option<Position>,
-    /// The first record of the epoch, if keys are lost.
-    pub(crate) purge: Option<Box<Purge>>,
+    /// The epoch in which the slot has last started empty. It has the results of all later writes.
+    pub(crate) whole_since: Epoch,
+    pub(crate) origin: Origin,
+}
+
+/// The log with which an epoch begins.
+#[derive(Clone, Copy, Debug, Hash, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// The longest one, which ends here.
+    Log(Position),
+    /// None, because the cluster is new.
+    New,
+    /// None, because all replicas are lost.
+    Lost,
+}
+
+impl Plan {
+    /// Returns the plan by which the nodes of `row` continue a holder's `replica`.
+    pub(crate) fn continuing(row: Row, replica: &Summary) -> Plan {
+        Plan {
+            row,
+            whole_since: replica.whole_since,
+            origin: Origin::Log(replica.position),
+        }
+    }
+
+    /// Returns the plan by which they start empty.
+    pub(crate) fn empty(row: Row, is_loss: bool) -> Plan {
+        Plan {
+            whole_since: row.epoch,
+            row,
+            origin: if is_loss { Origin::Lost } else { Origin::New },
+        }
+    }
 }

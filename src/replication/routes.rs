@@ -1,18 +1,14 @@
 //! What the request path needs from [`Control`](crate::Control): where each slot is, and whether
-//! this node may serve it (rules 2 and 11).
+//! this node may serve it (rule 4 of [`views`](crate::views)).
 //!
 //! Invariant: updates take effect in the order of `Control`'s outputs, and before any later output.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use shoal_types::{Demand, Room, Slot, UptimeMs, prefetch, splitmix};
+use shoal_types::{Demand, Room, Slot, UptimeMs, prefetch};
 
 use crate::logs::Refusal;
 use crate::{Condition, Config, Instance, Row};
-
-/// [`Routes::recent`] has one place for this many slots. A cluster of 40 has 1560 distinct ISRs.
-const SLOTS_PER_RECENT: usize = 4;
 
 /// A change of the [`Routes`].
 #[derive(Clone, Debug, Hash)]
@@ -22,10 +18,10 @@ pub enum Update {
     Row(Slot, Row),
     /// This node starts or stops serving a slot.
     Serving(Slot, bool),
-    /// The lease from a node, which may be this one, lasts until the given time.
+    /// The short lease from another node lasts until the given time.
     Lease(Instance, UptimeMs),
-    /// The quorum lease lasts until the given time.
-    QuorumLease(UptimeMs),
+    /// The long lease lasts until the given time.
+    LongLease(UptimeMs),
     /// What another node has left for writes.
     Room(Instance, Room),
     /// A node is forgotten.
@@ -38,10 +34,8 @@ pub struct Routes {
     config: Config,
     /// Each row, and whether this node serves it.
     slots: Vec<(Option<Row>, bool)>,
-    /// A direct-mapped cache of ISRs.
-    recent: Vec<Option<Arc<[Instance]>>>,
     leases: BTreeMap<Instance, UptimeMs>,
-    quorum_lease: UptimeMs,
+    long_lease: UptimeMs,
     rooms: BTreeMap<Instance, Room>,
 }
 
@@ -49,35 +43,32 @@ impl Routes {
     /// Creates the routes of a node that knows no row.
     pub fn new(config: Config) -> Routes {
         let slots = vec![(None, false); config.slots];
-        let recent = vec![None; config.slots / SLOTS_PER_RECENT];
         Routes {
             config,
             slots,
-            recent,
             leases: BTreeMap::new(),
-            quorum_lease: UptimeMs::default(),
+            long_lease: UptimeMs::default(),
             rooms: BTreeMap::new(),
         }
     }
 
-    /// Applies an update from [`Output::Publish`](crate::control::Output::Publish).
+    /// Applies an update from [`Output::Publish`](crate::views::Output::Publish).
     pub fn apply(&mut self, update: Update) {
         match update {
-            Update::Row(slot, row) => self.slots[slot.index()].0 = Some(self.intern(row)),
+            Update::Row(slot, row) => self.slots[slot.index()].0 = Some(row),
             Update::Serving(slot, is_serving) => self.slots[slot.index()].1 = is_serving,
             Update::Lease(node, until) => _ = self.leases.insert(node, until),
-            Update::QuorumLease(until) => self.quorum_lease = until,
+            Update::LongLease(until) => self.long_lease = until,
             Update::Room(node, Room::UNLIMITED) => _ = self.rooms.remove(&node),
             Update::Room(node, room) => _ = self.rooms.insert(node, room),
             Update::Forget(node) => {
                 self.leases.remove(&node);
-                self.recent.fill(None);
                 self.rooms.remove(&node);
             }
         }
     }
 
-    /// Returns the last row that this node has committed. Writes go to its primary, and reads to
+    /// Returns a slot's row in the installed view. Writes go to its primary, and reads to
     /// any member.
     pub fn row(&self, slot: Slot) -> Option<&Row> {
         self.slots[slot.index()].0.as_ref()
@@ -107,13 +98,7 @@ impl Routes {
         } else {
             &row.isr[..1]
         };
-        now < self.quorum_lease && grantors.iter().all(|node| self.has_lease(now, *node))
-    }
-
-    /// Returns whether this node's lease to itself has ended, so that it is about to fence all of
-    /// its slots.
-    pub fn has_stalled(&self, now: UptimeMs) -> bool {
-        !self.has_lease(now, self.config.me)
+        now < self.long_lease && grantors.iter().all(|node| self.has_lease(now, *node))
     }
 
     /// A write also reads, and a later epoch can return its result without the acknowledgments of
@@ -122,7 +107,7 @@ impl Routes {
         let may_run = if self.config.has(Condition::WriteNeedsLeases) {
             self.is_current(now, slot)
         } else {
-            self.is_serving(slot) && !self.has_stalled(now)
+            self.is_serving(slot)
         };
         if may_run {
             Ok(())
@@ -139,23 +124,7 @@ impl Routes {
             .all(|room| room.admits(demand))
     }
 
-    /// Lets slots share equal ISRs, so that requests find them in the CPU's cache.
-    fn intern(&mut self, row: Row) -> Row {
-        let hash = row
-            .isr
-            .iter()
-            .fold(0, |hash, node| splitmix::mix(hash ^ node.0));
-        let Some(place) = (hash as usize).checked_rem(self.recent.len()) else {
-            return row;
-        };
-        self.recent[place].take_if(|other| *other != row.isr);
-        Row {
-            epoch: row.epoch,
-            isr: self.recent[place].get_or_insert(row.isr).clone(),
-        }
-    }
-
     fn has_lease(&self, now: UptimeMs, node: Instance) -> bool {
-        self.leases.get(&node).is_some_and(|until| now < *until)
+        node == self.config.me || self.leases.get(&node).is_some_and(|until| now < *until)
     }
 }

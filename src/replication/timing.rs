@@ -9,45 +9,52 @@ use serde::{Deserialize, Serialize};
 /// [`Logs`](crate::Logs).
 pub const HEARTBEAT_MS: u64 = 200;
 
-/// How long a lease lasts, from the holder's timestamp that it echoes.
+/// How long a short lease lasts, from the holder's timestamp that it echoes.
 pub const LEASE_MS: u64 = 594;
 
 /// A node is *silent* if a message from it has been due for this long.
 pub const SILENCE_MS: u64 = 600;
 
-/// How long a lease counts toward its holder's quorum lease, from the same timestamp.
-pub const QUORUM_LEASE_MS: u64 = 2970;
-
-/// How long a strict node waits for a member after it has last heard it.
-pub const MEMBER_WAIT_MS: u64 = 3000;
-
-/// A node *lags* if it is not silent, but leaves a record or a proposer unanswered for this long.
+/// A node *lags* if it is not silent, but leaves a record or the start of a group unanswered for this long.
 pub const LAG_MS: u64 = 1000;
 
 /// How many times as long a record on the bulk lane may take. Megabytes take a second on a busy but
 /// healthy node.
 pub const BULK_LAG_FACTOR: u64 = 5;
 
-/// How long a proposer leaves a node that has lagged out of the ISRs that it proposes.
+/// How long a node keeps another that has lagged out of its groups.
 pub const EXCLUSION_MS: u64 = 2000;
 
-/// How long a node leaves a slot to another proposer after `Prepare`, and again after `Commit`,
-/// unless that proposer becomes silent.
-pub const DEFERRAL_MS: u64 = 1400;
+/// How long a long lease lasts for each member of the largest view so far, so that renewing it costs
+/// the same at any size.
+pub const LONG_LEASE_MS_PER_MEMBER: u64 = 300;
 
-/// The delay before a node calls a second election for a slot. It doubles with each further
-/// election, and jitter adds up to as much again.
-pub const BACKOFF_MS_MIN: u64 = 10;
+/// How long it lasts at least.
+pub const LONG_LEASE_MS_MIN: u64 = 3000;
 
-/// The limit of that doubling.
-pub const BACKOFF_MS_MAX: u64 = 640;
+/// How long a voter waits for the answer of a node that a proposer doubts.
+pub const PING_MS: u64 = 100;
 
-/// How long the ring must be unchanged before a healthy slot follows it.
-pub const RING_SETTLE_MS: u64 = 1000;
+/// How long a proposer that has a quorum waits for more promises, beside a round trip.
+pub const GATHER_MS: u64 = 20;
 
-/// How many rows a node fetches in a millisecond, on average, to compare tables. They differ
-/// whenever elections run.
-pub const COMPARED_ROWS_PER_MS: u64 = 4;
+/// How long a voter waits for the next step of another node's attempt, beside four round trips.
+pub const BACKOFF_MS: u64 = 30;
+
+/// How often failed attempts can double that time.
+pub const BACKOFF_DOUBLINGS_MAX: u32 = 3;
+
+/// The shortest time between two views, unless a group waits for the second.
+pub const VIEW_INTERVAL_MS: u64 = 100;
+
+/// For how long each node that joins the ring delays the next split of a group.
+pub const SETTLE_MS: u64 = 200;
+
+/// How many of those delays can add up.
+pub const SETTLE_NODES_MAX: u64 = 5;
+
+/// How often an idle node checks whether time alone calls for a view.
+pub const REVIEW_MS: u64 = 10_000;
 
 /// The ticks without an answer after which a stream suspects a lost message. The first tick can
 /// come at once.
@@ -69,12 +76,9 @@ pub const LOCK_TICKS: u32 = (SILENCE_MS / HEARTBEAT_MS) as u32;
 /// The default of [`Config::repair_delay_ms`](crate::Config::repair_delay_ms).
 pub const REPAIR_DELAY_MS: u64 = 60_000;
 
-/// How long a dead node stays in the [`View`](crate::View). Its state is freed after as long again,
+/// How long a former member stays in the [`Roster`](crate::views::Roster). Its state is freed after as long again,
 /// or later.
 pub const FORGET_MS: u64 = 600_000;
-
-/// For how much running time a former member stays on the [`Roster`](crate::restart::Roster).
-pub const ROSTER_MS: u64 = 3_600_000;
 
 /// The power of two by which an overloaded cluster lengthens its timeouts, like Lifeguard's local
 /// health multiplier (Dadgar, Phillips and Currey 2018). The default is 1.
@@ -124,21 +128,15 @@ const _: () = {
     // A lease echoes a timestamp that is up to one heartbeat old, and must last until the next
     // lease.
     assert!(LEASE_MS > 2 * HEARTBEAT_MS);
-    // Safety. When a proposer gives up on a node, its last lease to that node has ended, even with
-    // clock drift. If the node was paused, so has its lease to itself.
+    // Safety. A lease has ended by the time that its grantor assumes, even with clock drift.
     assert!(LEASE_MS + SILENCE_MS / 100 <= SILENCE_MS);
-    // Safety. When a quorum gives up on a member, its quorum lease has ended.
-    assert!(QUORUM_LEASE_MS + MEMBER_WAIT_MS / 100 <= MEMBER_WAIT_MS);
-    // A node asks for leases at half that time, and may have to ask again.
-    assert!(QUORUM_LEASE_MS / 2 > 2 * SILENCE_MS);
+    // A node asks all for its long lease at half of its time, and may have to ask again.
+    assert!(LONG_LEASE_MS_MIN / 2 > 2 * SILENCE_MS);
     // A crash shows as silence, and a single lost message is sent again, before either counts as
     // lag.
     assert!(SILENCE_MS < LAG_MS && (RESEND_TICKS as u64 + 1) * HEARTBEAT_MS < LAG_MS);
-    // A proposer can give up on a lagging node before another interrupts it, and before the
-    // exclusion ends.
-    assert!(LAG_MS + HEARTBEAT_MS < DEFERRAL_MS && LAG_MS + HEARTBEAT_MS < EXCLUSION_MS);
-    // A proposer that was refused tries again before the nodes that defer to it do.
-    assert!(2 * BACKOFF_MS_MAX < DEFERRAL_MS);
+    // A voter outwaits a proposer that gathers promises.
+    assert!(GATHER_MS < BACKOFF_MS);
     assert!(
         RESEND_TICKS < REFETCH_TICKS
             && REFETCH_TICKS < REPEAT_TICKS_MAX

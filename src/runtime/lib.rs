@@ -136,9 +136,12 @@ pub async fn critical<F: Future>(what: &'static str, future: F) -> F::Output {
     })
 }
 
-/// Runs a [`critical`] task that must never finish. The process exits if the task returns.
+/// Runs a [`critical`] task that must never finish. The process exits if the task returns,
+/// unless it has been aborted.
 pub async fn critical_forever(what: &'static str, future: impl Future<Output = ()>) {
     critical(what, future).await;
+    // When a node's tasks are aborted, one that is running can first see the others end.
+    tokio::task::yield_now().await;
     exit_process(
         &format!("critical task {what:?} returned unexpectedly; exiting"),
         None,
@@ -188,6 +191,33 @@ pub fn local_socket(stream: &TcpStream) -> Option<(SocketAddr, i32)> {
         stream.local_addr().ok()?,
         std::os::fd::AsRawFd::as_raw_fd(stream),
     ))
+}
+
+/// Returns the local and the remote address of a connection. IPv4 addresses are in their plain form.
+///
+/// # Errors
+/// Fails if the connection has been reset.
+pub fn socket_addresses(stream: &TcpStream) -> io::Result<(SocketAddr, SocketAddr)> {
+    #[cfg(feature = "testing")]
+    let (here, there) = stream.addresses()?;
+    #[cfg(not(feature = "testing"))]
+    let (here, there) = (stream.local_addr()?, stream.peer_addr()?);
+    let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
+    Ok((plain(here), plain(there)))
+}
+
+/// Sets whether closing the connection resets it instead of sending a FIN, also if the kernel closes
+/// it at the end of the process. See `SO_LINGER` in socket(7).
+///
+/// # Errors
+/// Fails if the connection is already closed.
+pub fn set_reset_on_close(stream: &TcpStream, resets: bool) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    let Some(stream) = stream.as_real() else {
+        return stream.simulate_reset_on_close(resets);
+    };
+    let linger = resets.then_some(Duration::ZERO);
+    Ok(rustix::net::sockopt::set_socket_linger(stream, linger)?)
 }
 
 /// Stops the kernel from growing the receive buffer to hold more than about `bytes` bytes.
@@ -357,6 +387,15 @@ mod tests {
                 "{log}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn critical_task_that_is_aborted_while_it_runs_may_return() {
+        let (sender, receiver) = tokio::sync::oneshot::channel::<tokio::task::AbortHandle>();
+        let aborts_itself = async { receiver.await.unwrap().abort() };
+        let task = spawn(critical_forever("gossip", aborts_itself));
+        sender.send(task.abort_handle()).unwrap();
+        assert!(task.await.unwrap_err().is_cancelled());
     }
 
     #[test]

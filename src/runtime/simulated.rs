@@ -146,6 +146,10 @@ impl Process {
         }
     }
 
+    fn is_killed(&self) -> bool {
+        self.0.lock().run == RunState::Killed
+    }
+
     fn is_refused_by(&self, host: IpAddr) -> bool {
         self.0.lock().refusing.contains(&host)
     }

@@ -29,6 +29,7 @@ use crate::http::Http;
 use crate::link::{FrameMemory, LinkConfig, PeerIdentity, Pool};
 use crate::membership::Stop;
 use crate::node::{DataDir, Node};
+use crate::replication::views::Cause;
 use crate::resp::{Port, Resp};
 use crate::ring::RingSettings;
 use crate::runtime::{
@@ -490,6 +491,23 @@ impl Server {
         node.restart.save().await?;
         info!("stopped");
         Ok(())
+    }
+
+    /// Stops a node that must become a new one, and keeps that from loading its file. Returns the
+    /// number of entries that it drops.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be renamed.
+    pub async fn start_over(self, cause: Cause) -> io::Result<usize> {
+        let node = self.edge.node.clone();
+        let entries = node.store().len();
+        warn!(
+            reason = cause.as_str(),
+            entries, "starting over as a new node"
+        );
+        self.abort().await;
+        node.restart.give_up_file().await?;
+        Ok(entries)
     }
 
     /// Stops the node immediately, without leaving the cluster. Aborts all of the node's tasks, so

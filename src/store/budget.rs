@@ -24,7 +24,8 @@ const NEVER: i64 = i64::MAX;
 pub(super) struct Budget {
     /// It follows [`Store::bytes_max`] in [`Store::resize`].
     pub(super) bytes_max: AtomicUsize,
-    pub(super) policy: EvictionPolicy,
+    /// A place in [`EvictionPolicy::ALL`].
+    policy: AtomicUsize,
     pub(super) buffers: Buffers,
     pub(super) garbage: Garbage,
     pub(super) reads: Reads,
@@ -57,7 +58,7 @@ impl Budget {
     pub(super) fn new(bytes_max: usize, policy: EvictionPolicy, shards: usize) -> Budget {
         Budget {
             bytes_max: bytes_max.into(),
-            policy,
+            policy: (policy as usize).into(),
             buffers: Buffers::new(),
             garbage: Garbage::default(),
             reads: Reads::default(),
@@ -66,6 +67,15 @@ impl Budget {
             sweep_at: (0..shards).map(|_| UptimeMs::NEVER.0.into()).collect(),
             is_exceeded: false.into(),
         }
+    }
+
+    pub(super) fn policy(&self) -> EvictionPolicy {
+        EvictionPolicy::ALL[self.policy.load(Relaxed)]
+    }
+
+    /// Returns whether the policy has changed.
+    pub(super) fn set_policy(&self, policy: EvictionPolicy) -> bool {
+        self.policy.swap(policy as usize, Relaxed) != policy as usize
     }
 
     pub(super) fn bytes_max(&self) -> usize {

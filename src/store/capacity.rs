@@ -66,7 +66,7 @@ impl Shard {
         &self,
         writes: impl Iterator<Item = (&'a Key, Option<&'a Entry>)>,
     ) -> Result<Growth, StoreError> {
-        let policy = self.budget.policy;
+        let policy = self.budget.policy();
         let mut growth = Growth::default();
 
         for (key, entry) in writes {
@@ -149,7 +149,7 @@ impl Shard {
 impl Budget {
     /// See [`Store::limit_bytes`].
     pub(super) fn limit_bytes(&self) -> usize {
-        match self.policy {
+        match self.policy() {
             EvictionPolicy::AllKeysLru => self.bytes_max(),
             EvictionPolicy::VolatileLru | EvictionPolicy::NoEviction => self.protected_limit(),
         }
@@ -161,7 +161,7 @@ impl Budget {
     }
 
     fn reserve_bytes(&self) -> usize {
-        match self.policy {
+        match self.policy() {
             EvictionPolicy::AllKeysLru => 0,
             EvictionPolicy::VolatileLru | EvictionPolicy::NoEviction => {
                 self.buffers.protected_part_of(self.bytes_max()) / (RESERVE_SHARE + 1)

@@ -30,6 +30,7 @@ mod heap;
 mod item;
 mod lock;
 mod lru_internals;
+mod policy;
 mod prefixes;
 mod reads;
 mod results;
@@ -38,13 +39,12 @@ mod shard;
 mod slots;
 mod table;
 
-use std::fmt;
 use std::ops::Range;
-use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use shoal_types::{Entry, Key, Slot, UptimeMs, shard_of, splitmix};
+use parking_lot::Mutex;
+use shoal_types::{Entry, Key, Position, Slot, UptimeMs, shard_of, splitmix};
 
 use self::budget::{Budget, Usage};
 pub use self::buffers::BufferLimits;
@@ -60,58 +60,7 @@ pub use self::results::{Evicted, Statistics, StoreError};
 pub use self::scan::Listed;
 pub use self::shard::Shard;
 pub use self::table::Sweep;
-
-/// Which entries a full store evicts. The names and meanings are those of Redis'
-/// `maxmemory-policy`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum EvictionPolicy {
-    /// Evicts the least recently used entries.
-    #[default]
-    AllKeysLru,
-    /// Evicts the least recently used entries that have a TTL.
-    VolatileLru,
-    /// Evicts nothing.
-    NoEviction,
-}
-
-impl EvictionPolicy {
-    const ALL: [EvictionPolicy; 3] = [
-        EvictionPolicy::AllKeysLru,
-        EvictionPolicy::VolatileLru,
-        EvictionPolicy::NoEviction,
-    ];
-
-    /// Whether an entry may be evicted, given whether it has a TTL.
-    #[must_use]
-    pub fn evicts(self, has_ttl: bool) -> bool {
-        match self {
-            EvictionPolicy::AllKeysLru => true,
-            EvictionPolicy::VolatileLru => has_ttl,
-            EvictionPolicy::NoEviction => false,
-        }
-    }
-}
-
-impl fmt::Display for EvictionPolicy {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
-            EvictionPolicy::AllKeysLru => "allkeys-lru",
-            EvictionPolicy::VolatileLru => "volatile-lru",
-            EvictionPolicy::NoEviction => "noeviction",
-        })
-    }
-}
-
-impl FromStr for EvictionPolicy {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<EvictionPolicy, &'static str> {
-        EvictionPolicy::ALL
-            .into_iter()
-            .find(|policy| policy.to_string().eq_ignore_ascii_case(text.trim()))
-            .ok_or("expected allkeys-lru, volatile-lru or noeviction")
-    }
-}
+pub use shoal_types::EvictionPolicy;
 
 /// The configuration of a [`Store`].
 #[derive(Clone, Copy, Debug)]
@@ -162,6 +111,8 @@ pub struct Store {
     value_bytes_max: usize,
     /// Counts through the shards, which take turns in [`Store::free_flushed`].
     flush_cursor: AtomicUsize,
+    /// Where [`Store::refile`] continues, if the policy has changed.
+    refile_cursor: Mutex<Option<Position>>,
 }
 
 /// The store limits the number of shards so that it holds this many entries of the maximum size for
@@ -216,6 +167,7 @@ impl Store {
             heap: OnceLock::new(),
             value_bytes_max,
             flush_cursor: AtomicUsize::new(0),
+            refile_cursor: Mutex::default(),
         }
     }
 
@@ -253,11 +205,6 @@ impl Store {
             total.add(std::mem::take(&mut shard.lock().statistics));
         }
         total
-    }
-
-    /// Returns the eviction policy.
-    pub fn policy(&self) -> EvictionPolicy {
-        self.budget.policy
     }
 
     /// Returns the number of entries, including expired and flushed ones that have not been freed

@@ -207,7 +207,7 @@ impl Shard {
             None => self.dropped.cancel(key),
         }
 
-        if item.cost() <= self.item_bytes_max() || !self.budget.policy.evicts(item.has_ttl()) {
+        if item.cost() <= self.item_bytes_max() || !self.budget.policy().evicts(item.has_ttl()) {
             self.insert(key, item, now);
             self.budget.reads.advance(
                 grown_bytes,
@@ -405,7 +405,7 @@ impl Shard {
 
     /// Inserts the item for a key that has no entry, and evicts other entries if necessary.
     fn insert(&mut self, key: &Key, item: Item, now: UptimeMs) {
-        let is_evictable = self.budget.policy.evicts(item.has_ttl());
+        let is_evictable = self.budget.policy().evicts(item.has_ttl());
         let table = if is_evictable { EVICTABLE } else { PROTECTED };
         let cost = item.cost();
         let used_at = item.used_at();
@@ -424,10 +424,7 @@ impl Shard {
         }
 
         self.slots.add(&item);
-        let sweep_at = self.tables[table].insert(key.position(), item);
-        if is_evictable {
-            self.budget.note_use(self.number, used_at, sweep_at);
-        }
+        self.file(table, key.position(), item);
 
         // Check the budget again, because a hash table may have grown unexpectedly. hashbrown marks
         // the buckets of removed items as deleted, and these markers can force a table to grow
@@ -441,6 +438,25 @@ impl Shard {
                     .next_shard(now)
                     .is_some_and(|shard| shard != self.number);
                 break;
+            }
+        }
+    }
+
+    fn file(&mut self, table: usize, position: Position, item: Item) {
+        let used_at = item.used_at();
+        let sweep_at = self.tables[table].insert(position, item);
+        if table == EVICTABLE {
+            self.budget.note_use(self.number, used_at, sweep_at);
+        }
+    }
+
+    /// Moves the items of the lists that cover `position` to the table that the policy now has for them.
+    pub(super) fn refile(&mut self, position: Position) {
+        let policy = self.budget.policy();
+        for (from, to) in [(EVICTABLE, PROTECTED), (PROTECTED, EVICTABLE)] {
+            let is_misplaced = |item: &Item| policy.evicts(item.has_ttl()) == (to == EVICTABLE);
+            for item in self.tables[from].take_where(position, is_misplaced) {
+                self.file(to, item.to_key().position(), item);
             }
         }
     }
@@ -469,8 +485,13 @@ impl Shard {
         let Some(item) = self.tables[EVICTABLE].take_oldest(now) else {
             return false;
         };
-        self.release(&item);
-        self.report(&item, now);
+        if self.budget.policy().evicts(item.has_ttl()) {
+            self.release(&item);
+            self.report(&item, now);
+        } else {
+            // The policy has just become stricter.
+            self.file(PROTECTED, item.to_key().position(), item);
+        }
         true
     }
 

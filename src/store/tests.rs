@@ -8,6 +8,7 @@ mod capacity;
 mod defrag;
 mod eviction;
 mod flush;
+mod policy;
 mod properties;
 
 /// The current time in these tests.

@@ -41,11 +41,11 @@ counters! {
     http_connections: "shoal_http_connections_total", "Connections accepted.";
     degraded_writes: "shoal_degraded_writes_total", "Writes acknowledged while their slot had fewer in-sync replicas than owners.";
     failovers: "shoal_failovers_total", "Writes that needed a second attempt, and reads that needed a third.";
-    elections: "shoal_elections_total", "Elections that this node has committed. Each sets the primary and the in-sync replicas of one slot.";
+    elections: "shoal_elections_total", "Slots for which this node has installed another primary or other replicas.";
     sync_keys: "shoal_sync_keys_total", "Entries sent to other members in slot transfers.";
     sync_bytes: "shoal_sync_bytes_total", "Total size of the entries sent in slot transfers, in bytes.";
     transactions: "shoal_transactions_total", "Scripts, MULTI blocks and commands that this node has coordinated as transactions across slots.";
-    transaction_restarts: "shoal_transaction_restarts_total", "Attempts of transactions that were repeated, after a conflict or an election, or to obtain more memory or CPU time.";
+    transaction_restarts: "shoal_transaction_restarts_total", "Attempts of transactions that were repeated, after a conflict or a failover, or to obtain more memory or CPU time.";
     lock_waits: "shoal_lock_waits_total", "Times that a request has waited for a key that a transaction had locked.";
     blocking_pops: "shoal_blocking_pops_total", "Blocking commands that clients have sent outside of transactions and scripts.";
     feed_polls: "shoal_feed_polls_total", "Polls for changed keys that this node has sent, for its blocked, waiting and tracking clients.";

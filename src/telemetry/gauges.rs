@@ -59,13 +59,14 @@ macro_rules! gauges {
 gauges! {
     joined: "shoal_joined", "1 if the node has joined a cluster, 0 otherwise.";
     ready: "shoal_ready", "1 if the node is ready according to /readyz, 0 otherwise.";
+    lifelines: "shoal_lifelines", "Members that would notice the end of this process at once, by its connection to them. At most 8.";
     excluded_members: "shoal_excluded_members", "Members that are alive, but excluded from the ring because they are slow or unreachable.";
     reload_failed: "shoal_reload_failed", "1 if the last reload of the configuration failed, 0 otherwise.";
     entries: "shoal_store_entries", "Number of entries in the store.";
     bytes: "shoal_store_bytes", "Memory used by the entries in the store, in bytes.";
     bytes_max: "shoal_store_max_bytes", "Memory limit of the store, in bytes.";
     copies: "shoal_copies", "Replication factor (--copies). Must be the same on all nodes.";
-    quorum: "shoal_quorum", "Minimum number of running nodes (--quorum). From 2 on, the node is in strict mode.";
+    quorum: "shoal_quorum", "Minimum number of members (--quorum).";
     below_quorum: "shoal_below_quorum", "1 if the node sees fewer nodes than the quorum and refuses its clients, 0 otherwise.";
     zones: "shoal_zones", "Number of zones (--zone) that have a member of the ring.";
     single_zone_slots: "shoal_single_zone_slots", "Slots whose replicas are all in one zone, and would be lost with it.";

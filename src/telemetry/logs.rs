@@ -62,6 +62,11 @@ pub enum LogFormat {
 pub struct Logs(());
 
 impl Logs {
+    /// Waits briefly until the queued lines are written.
+    pub fn flush(&self) {
+        flush();
+    }
+
     /// Starts the writer thread. Call this once per process.
     ///
     /// # Errors

@@ -59,8 +59,8 @@ impl Slot {
         Slot::COUNT.into()
     }
 
-    /// Makes this thread use only the first `count` slots, so that a simulated cluster has fewer
-    /// elections.
+    /// Makes this thread use only the first `count` slots, so that a simulated cluster starts
+    /// and moves fewer.
     #[cfg(feature = "testing")]
     pub fn set_used(count: usize) {
         USED_SLOTS.set(count);

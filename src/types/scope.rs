@@ -153,44 +153,6 @@ impl Scope {
             && !(self.is_database_0_only && other.may_include_other_databases())
     }
 
-    /// Returns the smallest scope that contains both this one and `other`.
-    #[must_use]
-    pub fn join(&self, other: &Scope) -> Scope {
-        let pairs = self.prefix.iter().zip(&other.prefix);
-        let common = pairs.take_while(|(one, other)| one == other).count();
-        let is_in_database_0 =
-            !self.may_include_other_databases() && !other.may_include_other_databases();
-
-        if is_in_database_0 {
-            Database(0).scope(&self.prefix[..common])
-        } else {
-            Scope::new(&self.prefix[..common])
-        }
-    }
-
-    /// Returns the keys that are in both this scope and `other`, or `None` if there are none.
-    pub fn meet(&self, other: &Scope) -> Option<Scope> {
-        if self.prefix.len() > other.prefix.len() {
-            return other.meet(self);
-        }
-        self.covers(&other.prefix).then(|| {
-            if self.is_database_0_only {
-                Database(0).scope(&other.prefix)
-            } else {
-                other.clone()
-            }
-        })
-    }
-
-    /// Returns a scope that contains this one, and whose prefix has at most `bytes_max` bytes.
-    #[must_use]
-    pub fn truncate(&self, bytes_max: usize) -> Scope {
-        self.join(&Scope {
-            prefix: self.prefix[..bytes_max.min(self.prefix.len())].into(),
-            is_database_0_only: self.is_database_0_only,
-        })
-    }
-
     fn may_include_other_databases(&self) -> bool {
         !self.is_database_0_only && self.prefix.first().is_none_or(|first| *first == 0)
     }
@@ -208,46 +170,6 @@ mod tests {
                 let covering = Database::all().filter(|one| one.scope(b"").covers(key.as_bytes()));
                 assert_eq!(covering.collect::<Vec<_>>(), [database], "{key}");
                 assert!(Scope::default().covers(key.as_bytes()));
-            }
-        }
-    }
-
-    #[test]
-    fn join_contains_both_scopes_and_keeps_to_database_0() {
-        let names = [&b""[..], b"a", b"ab", b"b", b"\0x"];
-        let scopes = [0, 1, 10].map(|number| names.map(|name| Database(number).scope(name)));
-        for one in scopes.as_flattened() {
-            for other in scopes.as_flattened() {
-                let joined = one.join(other);
-                assert!(joined.contains(one) && joined.contains(other), "{joined:?}");
-            }
-        }
-
-        assert_eq!(scopes[0][2].join(&scopes[0][1]), scopes[0][1]);
-        assert_eq!(scopes[0][1].join(&scopes[0][3]), scopes[0][0]);
-    }
-
-    #[test]
-    fn meet_has_exactly_the_keys_of_both_scopes() {
-        let keys = [
-            &b""[..],
-            b"a",
-            b"ab",
-            b"b",
-            b"\0",
-            b"\0x",
-            b"\x001\0",
-            b"\x001\0a",
-        ];
-        let in_database_0 = keys[..6].iter().map(|key| Database(0).scope(key));
-        let scopes = Vec::from_iter(in_database_0.chain(keys.map(Scope::new)));
-        for one in &scopes {
-            for other in &scopes {
-                let met = one.meet(other);
-                for key in keys {
-                    let is_met = met.as_ref().is_some_and(|met| met.covers(key));
-                    assert_eq!(is_met, one.covers(key) && other.covers(key), "{met:?}");
-                }
             }
         }
     }

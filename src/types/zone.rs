@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The name of a group of nodes that can fail together, such as a machine, a rack or an
 /// availability zone.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Zone(Arc<str>);
 

@@ -9,14 +9,12 @@ use shoal_kit::full::{self, SetOnDrop, keys, size, wait_until_replicated};
 use shoal_kit::net::{Net, NetOptions, is_in_private_network};
 use shoal_kit::resp::{Client, Reply};
 use shoal_kit::workload::{CHURN, Workload};
-use shoal_types::Slot;
 
 const VICTIM: usize = 3;
 /// The keys that no client writes during the cut.
 const IDLE_KEYS: usize = 30_000;
 /// How many of each writer's keys have an old value.
 const OLD_KEYS: usize = 3000;
-const WRITE_SET_BITS: f64 = 1024.0;
 /// How long the clients write after the cut. TCP retransmissions can prolong a short cut by as much
 /// again.
 const AFTERMATH: Duration = Duration::from_millis(1500);
@@ -26,44 +24,20 @@ fn short_cut_loses_no_key() {
     if !is_in_private_network("cuts::short_cut_loses_no_key") {
         return;
     }
-    let losses = cut_off(Duration::from_millis(700));
-    assert_eq!(losses.idle + losses.written, 0, "{losses:?}");
+    cut_off(Duration::from_millis(700));
 }
 
-/// In each slot, the side with the smaller write set loses, so the victim's writes bound the cost
-/// of the merge.
 #[test]
-fn long_cut_loses_no_more_keys_than_the_write_sets_predict() {
-    if !is_in_private_network("cuts::long_cut_loses_no_more_keys_than_the_write_sets_predict") {
+fn long_cut_loses_no_key() {
+    if !is_in_private_network("cuts::long_cut_loses_no_key") {
         return;
     }
-    let losses = cut_off(Duration::from_secs(size(3, 10)));
-    // The number of keys that share a bit with a write has a Poisson distribution.
-    let collisions_max = |keys: usize| {
-        let mean = (keys * losses.victim_writes) as f64 / f64::from(Slot::COUNT) / WRITE_SET_BITS;
-        (mean + 6.0 * mean.sqrt()).ceil() as usize
-    };
-    assert!(losses.idle <= collisions_max(IDLE_KEYS), "{losses:?}");
-    assert!(
-        losses.written <= losses.victim_writes + collisions_max(losses.acknowledged),
-        "{losses:?}"
-    );
-}
-
-#[derive(Debug)]
-struct Losses {
-    /// The lost keys among the `IDLE_KEYS`.
-    idle: usize,
-    /// The lost keys among the `acknowledged` writes.
-    written: usize,
-    acknowledged: usize,
-    /// The writes that were sent to the victim, acknowledged or not.
-    victim_writes: usize,
+    cut_off(Duration::from_secs(size(3, 10)));
 }
 
 /// Cuts off the victim for `duration`. Asserts that no write fails at another node, and that no key
-/// ends up stale.
-fn cut_off(duration: Duration) -> Losses {
+/// ends up stale or missing.
+fn cut_off(duration: Duration) {
     let net = Net::start(
         5,
         NetOptions {
@@ -88,7 +62,6 @@ fn cut_off(duration: Duration) -> Losses {
     });
     wait_until_replicated(&net.cluster);
 
-    let victim_writes = writes[VICTIM - 1].len();
     let mut acknowledged = Vec::new();
     for (number, writes) in net.numbers().zip(writes) {
         for (key, reply) in writes {
@@ -99,14 +72,8 @@ fn cut_off(duration: Duration) -> Losses {
         }
     }
     churn.assert_exact("at the other nodes");
-    let losses = Losses {
-        idle: count_misses(&net, &idle, "old"),
-        written: count_misses(&net, &acknowledged, "new"),
-        acknowledged: acknowledged.len(),
-        victim_writes,
-    };
-    println!("  cut off for {duration:?}: {losses:?}");
-    losses
+    assert_eq!(count_misses(&net, &idle, "old"), 0);
+    assert_eq!(count_misses(&net, &acknowledged, "new"), 0);
 }
 
 /// Runs a writer at each node during `event`. Returns the keys and replies of each.

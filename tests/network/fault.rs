@@ -191,12 +191,6 @@ impl Fault {
         options
     }
 
-    /// Returns whether the affected nodes can end up serving slots on their own, so that a merge
-    /// follows.
-    pub(crate) fn is_partition(&self) -> bool {
-        !self.reaches_majority && !matches!(self.steps, [Stall(..)])
-    }
-
     /// Injects the fault. It stays active until `heal` is called on the returned handle.
     pub(crate) fn inject(&self, net: &mut Net) -> ActiveFault {
         let mut active = ActiveFault::default();

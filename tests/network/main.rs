@@ -8,6 +8,7 @@
 mod clocks;
 mod cuts;
 mod fault;
+mod lifelines;
 mod limits;
 mod memory;
 mod overload;

@@ -15,7 +15,7 @@ use shoal_kit::process::WAIT_TIMEOUT;
 use shoal_kit::resp::{Client, Reply, connect, encode};
 
 const LOCKS: usize = 1500;
-const STRICT: &[&str] = &["--quorum=2", "--max-memory=32MiB"];
+const SMALL: &[&str] = &["--max-memory=32MiB"];
 /// How long a minority may take to send its clients elsewhere.
 const STEP_DOWN: Duration = Duration::from_secs(4);
 
@@ -25,8 +25,9 @@ fn minority_sends_its_clients_away_and_gives_no_wrong_reply() {
         return;
     }
 
-    let net = start(3, STRICT);
+    let net = start(3, SMALL);
     let (cluster, sessions) = (&net.cluster, keys("session", 0..LOCKS));
+    full::fill(cluster);
     Client::connect(cluster[2].address).set_all(&sessions, "valid");
     take_locks(cluster);
     let mut subscriber = connect(cluster[1].address);
@@ -69,7 +70,7 @@ fn locks_survive_a_pause_that_begins_as_another_ends() {
         return;
     }
 
-    let mut net = start(3, STRICT);
+    let mut net = start(3, SMALL);
     let cluster = &mut net.cluster;
     full::fill(cluster);
     take_locks(cluster);
@@ -88,7 +89,7 @@ fn locks_survive_a_pause_while_a_dead_node_is_not_repaired() {
         return;
     }
 
-    let mut net = start(5, &["--quorum=3", "--max-memory=32MiB"]);
+    let mut net = start(5, SMALL);
     let cluster = &mut net.cluster;
     full::fill(cluster);
     take_locks(cluster);
@@ -103,21 +104,19 @@ fn locks_survive_a_pause_while_a_dead_node_is_not_repaired() {
 }
 
 #[test]
-fn two_of_five_nodes_keep_their_locks_whatever_the_quorum() {
-    if !is_in_private_network("quorum::two_of_five_nodes_keep_their_locks_whatever_the_quorum") {
+fn two_of_five_nodes_keep_their_locks_in_a_partition() {
+    if !is_in_private_network("quorum::two_of_five_nodes_keep_their_locks_in_a_partition") {
         return;
     }
 
-    // The nodes join one by one, so the second cluster has outgrown its quorum.
-    for flags in [&["--quorum=3"], &["--quorum=2"]] {
-        let net = start(5, flags);
-        take_locks(&net.cluster);
-        cut(&net, &[1, 2]);
-        contend(&net.cluster, Duration::from_secs(8));
-        assert!(!net.cluster[1].is_healthy() && net.cluster[3].is_healthy());
-        net.clear_rules();
-        assert_locks_held(&net.cluster);
-    }
+    let net = start(5, SMALL);
+    full::fill(&net.cluster);
+    take_locks(&net.cluster);
+    cut(&net, &[1, 2]);
+    contend(&net.cluster, Duration::from_secs(8));
+    assert!(!net.cluster[1].is_healthy() && net.cluster[3].is_healthy());
+    net.clear_rules();
+    assert_locks_held(&net.cluster);
 }
 
 #[test]
@@ -127,7 +126,7 @@ fn long_outage_leaves_each_transaction_whole() {
         return;
     }
 
-    let net = start(3, STRICT);
+    let net = start(3, SMALL);
     // Returns the lowest and the highest number of transfers that can have committed.
     let transfer_until_error = |number: usize| {
         let (from, to) = (format!("DECR a{number}"), format!("INCR b{number}"));
@@ -164,43 +163,40 @@ fn long_outage_leaves_each_transaction_whole() {
     }
 }
 
-/// Expirations make the logs of both sides differ, although a merge would delete nothing.
+/// Expirations make the logs of both sides differ.
 #[test]
 fn node_that_dies_as_it_returns_takes_no_lock_along() {
     if !is_in_private_network("quorum::node_that_dies_as_it_returns_takes_no_lock_along") {
         return;
     }
 
-    for flags in [STRICT, &["--max-memory=32MiB"]] {
-        let mut net = start(3, flags);
-        full::fill(&net.cluster);
-        for after_ms in [150, 400, 900] {
-            let mut client = Client::connect(net.address(1));
-            client.set_all(&keys("brief", 0..15_000), "v PX 3000");
-            take_locks(&net.cluster);
+    let mut net = start(3, SMALL);
+    full::fill(&net.cluster);
+    for after_ms in [150, 400, 900] {
+        let mut client = Client::connect(net.address(1));
+        client.set_all(&keys("brief", 0..15_000), "v PX 3000");
+        take_locks(&net.cluster);
 
-            net.cut_off_for(3, Duration::from_secs(6));
-            net.cluster.wait_until("n3 is back", WAIT_TIMEOUT, || {
-                let view = net.cluster[1].view();
-                view.is_some_and(|view| view.healthy().contains(&"n3"))
-            });
-            sleep(Duration::from_millis(after_ms));
-            net.cluster.kill(3);
-            sleep(Duration::from_secs(2));
-            net.cluster.restart(3);
-            assert_locks_held(&net.cluster);
-        }
+        net.cut_off_for(3, Duration::from_secs(6));
+        net.cluster.wait_until("n3 is back", WAIT_TIMEOUT, || {
+            let view = net.cluster[1].view();
+            view.is_some_and(|view| view.healthy().contains(&"n3"))
+        });
+        sleep(Duration::from_millis(after_ms));
+        net.cluster.kill(3);
+        sleep(Duration::from_secs(2));
+        net.cluster.restart(3);
+        assert_locks_held(&net.cluster);
     }
 }
 
-/// Each restart takes two elections, so the last common epoch leaves the history.
 #[test]
-fn node_that_has_missed_many_elections_deletes_no_key() {
-    if !is_in_private_network("quorum::node_that_has_missed_many_elections_deletes_no_key") {
+fn node_that_has_missed_many_views_deletes_no_key() {
+    if !is_in_private_network("quorum::node_that_has_missed_many_views_deletes_no_key") {
         return;
     }
 
-    let mut net = start(3, STRICT);
+    let mut net = start(3, SMALL);
     take_locks(&net.cluster);
     cut(&net, &[3]);
     let await_repair = |cluster: &Cluster| {
@@ -231,26 +227,65 @@ fn node_that_has_missed_many_elections_deletes_no_key() {
 }
 
 #[test]
-fn flush_on_one_side_deletes_only_its_prefix_in_the_merge() {
-    if !is_in_private_network("quorum::flush_on_one_side_deletes_only_its_prefix_in_the_merge") {
+fn node_that_loses_its_links_one_by_one_grants_no_lock_again() {
+    if !is_in_private_network("quorum::node_that_loses_its_links_one_by_one_grants_no_lock_again") {
         return;
     }
 
-    let net = start(3, &[]);
-    let flushed = keys("page", 0..LOCKS);
-    let mut client = Client::connect(net.address(1));
-    client.set_all(&flushed, "v");
+    let net = start(5, SMALL);
+    full::fill(&net.cluster);
     take_locks(&net.cluster);
-
-    cut(&net, &[3]);
-    sleep(Duration::from_secs(4));
-    let flush = net.cluster[3].request("POST", "/api/v1/flush?prefix=page:", &[], b"");
-    assert_eq!(flush.status, 200, "{}", flush.text());
-    Client::connect(net.address(3)).set_up(&["SELECT 1", "FLUSHDB"]);
-
+    for peer in 2..=5 {
+        net.drop_packets(1, Both, &[], peer);
+        contend(&net.cluster, Duration::from_secs(4));
+    }
+    assert!(!net.cluster[1].is_healthy() && net.cluster[2].is_healthy());
     net.clear_rules();
     assert_locks_held(&net.cluster);
-    assert_eq!(client.existing(&flushed).len(), 0);
+}
+
+#[test]
+fn nodes_that_restart_inside_a_partition_grant_no_lock_again() {
+    if !is_in_private_network("quorum::nodes_that_restart_inside_a_partition_grant_no_lock_again") {
+        return;
+    }
+
+    let mut net = start(5, &["--max-memory=32MiB", "--copies=3"]);
+    full::fill(&net.cluster);
+    take_locks(&net.cluster);
+    cut(&net, &[4, 5]);
+    for node in [4, 5] {
+        net.cluster.kill(node);
+        net.cluster.restart(node);
+        contend(&net.cluster, Duration::from_secs(7));
+    }
+    net.clear_rules();
+    assert_locks_held(&net.cluster);
+}
+
+#[test]
+fn new_nodes_that_start_inside_a_partition_grant_no_lock_again() {
+    if !is_in_private_network("quorum::new_nodes_that_start_inside_a_partition_grant_no_lock_again")
+    {
+        return;
+    }
+
+    let options = NetOptions {
+        flags: SMALL,
+        spare_hosts: 2,
+        ..NetOptions::default()
+    };
+    let mut net = Net::start(3, options);
+    full::fill(&net.cluster);
+    take_locks(&net.cluster);
+    cut(&net, &[4, 5]);
+    for node in [4, 5] {
+        net.add(node, options);
+        contend(&net.cluster, Duration::from_secs(7));
+    }
+    assert!(!net.cluster[4].is_healthy() && !net.cluster[5].is_healthy());
+    net.clear_rules();
+    assert_locks_held(&net.cluster);
 }
 
 fn start(nodes: usize, flags: &'static [&'static str]) -> Net {

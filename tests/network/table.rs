@@ -4,23 +4,18 @@
 //! The SLO applies to nodes that can reach a majority:
 //!
 //! - No request fails.
-//! - No read is stale. However, until the fault ends, reads may miss writes that were acknowledged
-//!   by a node cut off from the majority.
-//! - No key is lost, except by the merge after a partition, in a slot that a cut-off node was asked
-//!   to write.
+//! - No read is stale, and no key is lost.
 //! - After the first five seconds of the fault, the p99 latency is at most 50 ms.
 
-use std::collections::HashSet;
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use shoal_kit::load::{ALL_KINDS, Keys, Load, Outcome, Sample, latencies, name};
+use shoal_kit::load::{ALL_KINDS, Keys, Load, Outcome, Sample, latencies};
 use shoal_kit::net::{Net, is_in_private_network};
 use shoal_kit::process::poll;
-use shoal_types::Slot;
 
 use crate::fault::{FAULTS, Fault};
 
@@ -137,9 +132,6 @@ fn measure(fault: &'static Fault) -> Measurement {
     };
     let before = logs(&net);
 
-    if !fault.reaches_majority {
-        load.isolate(fault.affected.iter().map(|node| net.address(*node)));
-    }
     let started = load.now();
     let active = fault.inject(&mut net);
     sleep(FAULT_DURATION);
@@ -158,12 +150,9 @@ fn measure(fault: &'static Fault) -> Measurement {
     let recovery_time =
         poll(RECOVERY_TIMEOUT, || net.cluster.is_replicated()).then(|| healing.elapsed());
 
-    let slot = |key| Slot::of(name(key).as_bytes());
-    let diverged: HashSet<Slot> = keys.written_in_isolation().into_iter().map(slot).collect();
-    let may_miss = |key| fault.is_partition() && diverged.contains(&slot(key));
     let bad_reads = nodes
         .iter()
-        .map(|node| keys.wrong_at(*node, may_miss).len())
+        .map(|node| keys.stale_at(*node).len())
         .collect();
 
     Measurement {

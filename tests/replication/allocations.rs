@@ -3,15 +3,13 @@
 
 use std::collections::VecDeque;
 use std::num::NonZeroU8;
-use std::sync::Arc;
 
 use shoal_replication::logs::{Request, RequestId, Write};
 use shoal_replication::timing::HEARTBEAT_MS;
 use shoal_replication::transaction::Verdict;
-use shoal_replication::{
-    Config, Control, Instance, Keys, Logs, Payload, Routes, Status, View, control, logs,
-};
-use shoal_types::{Slot, UptimeMs};
+use shoal_replication::views::{self, Contact, Health, Member, Settings};
+use shoal_replication::{Config, Control, Instance, Logs, Payload, Routes, logs};
+use shoal_types::{NodeId, Slot, UptimeMs};
 
 const SLOTS: u16 = 4;
 /// The number of writes in flight at a time.
@@ -22,7 +20,7 @@ const ROUNDS: u64 = 1000;
 fn write_allocates_only_its_record() {
     for copies in (1..=3).filter_map(NonZeroU8::new) {
         let mut cluster = Cluster::new(copies);
-        cluster.elect();
+        cluster.found();
         // The queues grow to their working size.
         for _ in 0..2 {
             cluster.write_pipeline();
@@ -47,7 +45,7 @@ struct Cluster {
     now: UptimeMs,
     nodes: Vec<Node>,
     inputs: VecDeque<(Instance, Input)>,
-    control_outputs: Vec<control::Output>,
+    control_outputs: Vec<views::Output>,
     shard_outputs: Vec<logs::Output<Empty>>,
     replies: u64,
 }
@@ -59,15 +57,13 @@ struct Node {
 }
 
 enum Input {
-    Control(control::Input),
+    Control(views::Input),
     Shard(logs::Input<Empty>),
 }
 
 impl Cluster {
     fn new(copies: NonZeroU8) -> Cluster {
-        let owners: Vec<Instance> = (0..copies.get().into()).map(Instance).collect();
-        let known = owners.iter().map(|node| (*node, Status::Alive)).collect();
-        let view = Arc::new(View::new(known, owners.repeat(SLOTS.into()), owners.len()));
+        let members = Vec::from_iter((0..copies.get().into()).map(member));
 
         let mut cluster = Cluster {
             now: UptimeMs(0),
@@ -78,17 +74,17 @@ impl Cluster {
             replies: 0,
         };
 
-        for me in owners {
+        for own in &members {
+            let me = own.instance;
             let config = Config {
                 slots: SLOTS.into(),
                 ..Config::new(me, copies)
             };
-            let control = Control::new(
-                config,
-                cluster.now,
-                view.clone(),
-                &mut cluster.control_outputs,
-            );
+            let settings = Settings {
+                placement: in_order,
+                ..Settings::new(config, own.clone(), 0)
+            };
+            let control = Control::new(settings, cluster.now, &mut cluster.control_outputs);
             let shard = Logs::new(config, 0..config.slots);
             cluster.nodes.push(Node {
                 control,
@@ -96,18 +92,29 @@ impl Cluster {
                 shard,
             });
             cluster.flush_control(me);
+
+            let others = members.iter().filter(|other| *other != own);
+            let contacts = others.map(|other| Contact {
+                instance: other.instance,
+                id: other.id.clone(),
+                health: Health::Alive,
+            });
+            let gossip = views::Input::Gossip(contacts.collect());
+            for input in [gossip, views::Input::Seeds(Some(Vec::new()))] {
+                cluster.inputs.push_back((me, Input::Control(input)));
+            }
         }
         cluster
     }
 
     /// Runs until every node is in every ISR.
-    fn elect(&mut self) {
+    fn found(&mut self) {
         while !self.nodes.iter().all(|node| node.control.is_idle()) {
             assert!(self.now < UptimeMs(5000), "deadline exceeded");
             self.now = self.now + HEARTBEAT_MS;
             for node in (0..self.nodes.len() as u64).map(Instance) {
                 self.inputs
-                    .push_back((node, Input::Control(control::Input::Tick)));
+                    .push_back((node, Input::Control(views::Input::Tick)));
                 self.inputs
                     .push_back((node, Input::Shard(logs::Input::Tick)));
             }
@@ -139,7 +146,6 @@ impl Cluster {
                 .expect("a permit");
 
             let write = Write {
-                keys: Keys::one(number as u16),
                 effects: Some(()),
                 demand: shoal_types::Demand {
                     bytes: 1,
@@ -175,18 +181,19 @@ impl Cluster {
     }
 
     fn flush_control(&mut self, me: Instance) {
-        use control::Output;
+        use views::Output;
         let mut send = |to, input| self.inputs.push_back((to, input));
         for output in self.control_outputs.drain(..) {
             match output {
                 Output::Send(to, message) => {
-                    send(to, Input::Control(control::Input::Message(me, message)));
+                    send(to, Input::Control(views::Input::Message(me, message)));
                 }
                 Output::Command(slot, command) => {
                     send(me, Input::Shard(logs::Input::Command(slot, command)));
                 }
                 Output::Notify(notice) => send(me, Input::Shard(logs::Input::Notice(notice))),
                 Output::Publish(update) => self.nodes[me.0 as usize].routes.apply(update),
+                Output::Vote(_) | Output::Install(..) | Output::StartOver(_) => {}
             }
         }
     }
@@ -200,7 +207,7 @@ impl Cluster {
                     send(to, Input::Shard(logs::Input::Message(me, message)));
                 }
                 Output::Event(slot, event) => {
-                    send(me, Input::Control(control::Input::Event(slot, event)));
+                    send(me, Input::Control(views::Input::Event(slot, event)));
                 }
                 Output::Digest(slot, cursor) => {
                     send(me, Input::Shard(logs::Input::Digest(slot, cursor, ())));
@@ -220,6 +227,20 @@ impl Cluster {
     }
 }
 
+fn member(number: u64) -> Member {
+    Member {
+        instance: Instance(number),
+        id: NodeId::parse(&format!("n{number}")).expect("a node ID"),
+        address: ([127, 0, 0, 1], number as u16).into(),
+        zone: "zone".parse().expect("a zone"),
+        policy: <_>::default(),
+    }
+}
+
+fn in_order(members: &[Member], config: &Config) -> Vec<Vec<Instance>> {
+    vec![members.iter().map(|member| member.instance).collect(); config.slots]
+}
+
 /// A payload that allocates nothing itself.
 #[derive(Clone, Debug, Hash)]
 struct Empty;
@@ -236,7 +257,11 @@ impl Payload for Empty {
         std::iter::empty()
     }
 
-    fn trim((): &mut (), _: &logs::Change<Empty>) {}
+    fn is_flush((): &()) -> bool {
+        false
+    }
+
+    fn trim((): &mut (), (): &()) {}
 
     fn reply_of(_: Verdict) {}
 

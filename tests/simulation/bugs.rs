@@ -10,10 +10,8 @@ const RESTARTS_TEST: &str = "keys_stay_current_across_random_restarts";
 
 /// The bugs that random faults must find, with the first seed and the step that select a kind of
 /// schedule.
-const BUGS: [(&str, u64, u64); 9] = [
+const BUGS: [(&str, u64, u64); 7] = [
     ("silent-loss", 0, 4),
-    ("merge-keeps-keys", 5, 16),
-    ("hasty-bootstrap", 0, 4),
     ("unshared-reads", 7, 16),
     ("transfer-is-use", 15, 16),
     ("gap-is-ignored", 1, 3),
@@ -23,23 +21,16 @@ const BUGS: [(&str, u64, u64); 9] = [
 ];
 
 /// The bugs that random restarts must find.
-const RESTART_BUGS: [&str; 4] = [
-    "only-holders-save",
-    "roster-is-not-awaited",
-    "waiting-drops-file",
-    "file-is-reused",
-];
+const RESTART_BUGS: [&str; 3] = ["only-holders-save", "waiting-drops-file", "file-is-reused"];
 
 /// The bugs that need a scripted scenario, with a part of its name.
-const SCRIPTED_BUGS: [(&str, &str); 32] = [
+const SCRIPTED_BUGS: [(&str, &str); 28] = [
     ("seeds-uncalled", "restarted_seed"),
     ("bulk-skips-locked", "no_old_or_untagged"),
     ("unlock-before-publish", "messages_follow"),
     ("late-abort", "keeps_no_intents"),
     ("own-clock", "see_one_clock"),
     ("chunk-keeps-keys", "after_many_expirations"),
-    ("tie-without-suspect", "two_nodes_that_receives"),
-    ("late-write-runs", "ran_on_its_own_side"),
     ("group-shares-errors", "not_their_errors"),
     ("group-shares-timeout", "of_an_older_one"),
     ("torn-reads", "see_a_transaction_whole"),
@@ -49,7 +40,6 @@ const SCRIPTED_BUGS: [(&str, &str); 32] = [
     ("read-before-watch", "two_close_writes"),
     ("eviction-is-no-change", "flushes_and_evictions"),
     ("flush-is-no-change", "flushes_and_evictions"),
-    ("merge-without-gap", "a_merge_deletes"),
     ("overflow-without-gap", "left_the_journal"),
     ("cover-without-gap", "before_its_slot_is_polled"),
     ("cover-never-expires", "in_any_failure"),
@@ -63,7 +53,6 @@ const SCRIPTED_BUGS: [(&str, &str); 32] = [
     ("lease-is-unconditional", "absent_key_once"),
     ("handover-is-silent", "no_event_in_a_planned"),
     ("silence-is-no-loss", "may_miss_an_event"),
-    ("newcomer-is-trusted", "side_of_a_partition_returns"),
 ];
 
 /// States of large or busy clusters, in which the guarantees must hold. The columns are those of

@@ -126,16 +126,6 @@ impl History {
             })
     }
 
-    /// Returns the rules for `key`, on which the clients have run `operations`.
-    pub(crate) fn allowed_anomalies<'a, 'b>(
-        schedule: &'a Schedule,
-        key: usize,
-        operations: impl Iterator<Item = &'b Operation> + Clone,
-    ) -> AllowedAnomalies<'a> {
-        let writes = operations.map(Operation::context).filter(|op| op.is_write);
-        schedule.allowed_anomalies(key).with_writes(writes)
-    }
-
     fn operations_by_key(&self) -> BTreeMap<usize, Vec<&Operation>> {
         let mut by_key = BTreeMap::<usize, Vec<&Operation>>::new();
         for operation in &self.operations {
@@ -148,17 +138,15 @@ impl History {
     pub(crate) fn check(&self, schedule: &Schedule, used: &mut AnomalyCounts) -> Vec<Violation> {
         let (mut consistency, mut availability) = (Vec::new(), Vec::new());
         for (key, operations) in self.operations_by_key() {
-            let anomalies = History::allowed_anomalies(schedule, key, operations.iter().copied());
+            let anomalies = schedule.allowed_anomalies(key);
             let recency = Recency::new(&operations, &self.written, schedule);
-            consistency.extend(
-                order::check(&operations, &anomalies, &recency)
-                    .into_iter()
-                    .map(|verdict| (key, verdict)),
-            );
-            if anomalies.is_linearizable() {
+            let mut verdicts = order::check(&operations, &anomalies, &recency);
+            // The other violations say more.
+            if anomalies.is_linearizable() && verdicts.iter().all(Result::is_ok) {
                 let result = linearizability::check(&operations, schedule.is_full_cache());
-                consistency.push((key, result.map(|()| None)));
+                verdicts.push(result.map(|()| None));
             }
+            consistency.extend(verdicts.into_iter().map(|verdict| (key, verdict)));
             availability.extend(
                 operations
                     .iter()
@@ -186,7 +174,7 @@ impl History {
         };
 
         for (key, operations) in self.operations_by_key() {
-            let anomalies = History::allowed_anomalies(schedule, key, operations.iter().copied());
+            let anomalies = schedule.allowed_anomalies(key);
             let recency = Recency::new(&operations, &self.written, schedule);
             let writes: Vec<_> = operations.iter().filter(|op| op.is_write_of(key)).collect();
             for read in &operations {

@@ -1,7 +1,5 @@
 //! Deterministic simulation tests. Each run simulates a whole cluster, including its network and
-//! clocks. A run is generated from a single seed, so failures can be reproduced. A few failures
-//! take several attempts to reproduce, probably because tokio's `watch` wakes its waiters in random
-//! order.
+//! clocks. A run is generated from a single seed, so failures can be reproduced.
 //!
 //! `SEEDS=5000 make simulate` runs 5000 new seeds. `SEED=17 make simulate` replays one seed with
 //! logging. `FIRST=3 STEP=4 make simulate` runs seeds 3, 7, 11 and so on, which all test a full
@@ -270,14 +268,11 @@ fn same_seed_produces_same_history() {
     let runs = [(); 2].map(|()| std::thread::spawn(move || run::run(seed).history));
     let [first, second] = runs.map(|run| run.join().unwrap());
 
-    // tokio's `watch` wakes its waiters in random order, so events in the same millisecond may be
-    // ordered differently in each run. Compare the operations as strings, which omit the event
-    // order.
     let [first, second] = [first, second].map(|history| {
         history
             .operations
             .iter()
-            .map(ToString::to_string)
+            .map(|operation| format!("{operation:?}"))
             .collect::<Vec<_>>()
     });
     let mismatch = first.iter().zip(&second).find(|(a, b)| a != b);

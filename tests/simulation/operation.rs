@@ -79,7 +79,6 @@ pub(crate) struct OpContext {
     pub(crate) node: usize,
     pub(crate) start_ms: u64,
     pub(crate) end_ms: u64,
-    pub(crate) is_write: bool,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -138,11 +137,6 @@ impl Operation {
         self.may_be_applied() && self.acknowledged().is_none()
     }
 
-    /// Whether this is a transaction whose decision or intent was lost.
-    pub(crate) fn has_lost_decision(&self) -> bool {
-        matches!(self.outcome(), Some(Outcome::Unknown(text)) if text.contains("has lost its outcome"))
-    }
-
     /// Whether every node must order this write before `other`. This is the case if it was
     /// acknowledged before `other` started, or if they are concurrent and it has the lower version.
     pub(crate) fn is_before(&self, other: &Operation) -> bool {
@@ -185,7 +179,6 @@ impl Operation {
             node: self.node,
             start_ms,
             end_ms,
-            is_write: self.action != Action::Get,
         }
     }
 

@@ -23,8 +23,8 @@ use crate::world::{Access, World};
 const WORK_MS: u64 = 1_000;
 /// Maximum time until a node has exited, unless its disk stalls.
 const EXIT_MS: u64 = 10_000;
-/// Maximum time until all nodes are ready: the waits for a stalled disk and for the roster, and
-/// the elections.
+/// Maximum time until all nodes are ready: the waits for a stalled disk and for a missing node, and
+/// the repair.
 const READY_MS: u64 = 10_000 + REPAIR_DELAY_MS + 10_000;
 /// The files of the workload are larger, so a fault at an offset below this hits one.
 const FILE_BYTES_MIN: usize = 6_000;
@@ -37,7 +37,7 @@ pub(crate) fn run(seed: u64) -> (String, Vec<String>) {
 }
 
 #[test]
-fn late_node_keeps_its_file_even_if_that_is_empty_or_opens_slowly() {
+fn late_node_costs_no_key_even_if_its_file_is_empty_or_opens_slowly() {
     for (stop, fault) in [
         (Stop::InTurn, None),
         (Stop::Together, Some(DiskFault::Slow)),
@@ -109,23 +109,8 @@ impl Run<'_> {
             });
             self.restart(round)?;
             self.work()?;
-            if round.start == Start::OneLate && self.plan.quorum < self.plan.nodes {
-                self.check_files_are_kept(round.order[0])?;
-            }
         }
         Ok(())
-    }
-
-    fn check_files_are_kept(&self, node: usize) -> Result<(), String> {
-        let mut missing = Vec::new();
-        self.older_disks[node].damage(|file| missing.push(file.clone()));
-        let disk = self.world.disk(node);
-        disk.damage(|file| missing.retain(|older| older != file && !older.is_empty()));
-        if missing.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("node {node} was late, and has deleted its file"))
-        }
     }
 
     /// Waits until all nodes are ready, and then allows no error.

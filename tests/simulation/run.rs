@@ -83,7 +83,6 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
     logs::take_losses();
 
     let mut world = World::new(seed, schedule.total_nodes(), schedule.copies);
-    world.set_quorum(schedule.quorum);
     if schedule.zones > 0 {
         world.set_zones((0..schedule.total_nodes()).map(|node| schedule.zone_of(node)));
     }
@@ -109,7 +108,7 @@ pub(crate) fn run_schedule(seed: u64, schedule: Schedule) -> RunResult {
         .max()
         .unwrap_or(0)
         + RECOVERY_MS;
-    // After a partition, few reads are strict before the cluster has recovered.
+    // After a partition, errors are allowed until the cluster has recovered.
     let until_ms = if schedule.has_partition() {
         WORKLOAD_MS
     } else {
@@ -333,8 +332,7 @@ impl Workload {
         }
 
         // In a full cache, a list could be evicted while a paused node holds up its clients.
-        let has_ledger =
-            (seed % 5 < 3 || self.schedule.is_strict()) && !self.schedule.is_full_cache();
+        let has_ledger = !self.schedule.is_full_cache();
         let mut ledger = Vec::new();
         if has_ledger {
             for client in 0..4 {
@@ -365,7 +363,7 @@ impl Workload {
         }
 
         let mut locks = Vec::new();
-        if self.schedule.has_strict_partition() && !self.schedule.is_full_cache() {
+        if self.schedule.has_partition() && !self.schedule.is_full_cache() {
             locks = self.contend_for_locks(StdRng::seed_from_u64(!seed)).await;
         }
         let mut keys: Vec<usize> = (0..self.keys()).collect();

@@ -51,7 +51,7 @@ fn write_is_visible_after_clock_rollback_restart_and_eviction() {
     }
 }
 
-/// All other scenarios use few slots. With all of them, elections and transfers run in several
+/// All other scenarios use few slots. With all of them, transfers run in several
 /// batches.
 #[test]
 fn keys_survive_a_join_and_a_crash_with_all_slots_in_use() {
@@ -67,8 +67,15 @@ fn keys_survive_a_join_and_a_crash_with_all_slots_in_use() {
 }
 
 #[test]
-fn both_sides_of_a_tcp_partition_keep_serving() {
-    serve_during_partition(Traffic::Tcp);
+fn no_reply_is_wrong_in_a_tcp_partition() {
+    for (seed, nodes) in seeds().flat_map(|seed| [(seed, 4), (seed, 5)]) {
+        let halves = Fault::Partition {
+            left: BTreeSet::from([0, 1]),
+            drops: Traffic::Tcp,
+        };
+        let failures = run_workload(seed, nodes, [(halves, 1_000..16_000)]).failures;
+        assert_eq!(failures, [""; 0], "seed {seed}, {nodes} nodes");
+    }
 }
 
 #[test]
@@ -129,10 +136,8 @@ fn serve_during_partition(drops: Traffic) {
     }
 }
 
-/// The side of the paused node has restarted some of its former slots empty. The other side has all
-/// of their keys, so the merge need not delete what the node had written.
 #[test]
-fn merge_keeps_the_keys_of_a_node_that_resumes_in_a_partition() {
+fn node_that_resumes_in_a_partition_costs_no_key() {
     let sides = [[0, 1, 2], [0, 1, 3], [0, 2, 4], [0, 3, 4]];
     for (seed, side) in seeds().flat_map(|seed| sides.map(|side| (seed, side))) {
         let mut cluster = Cluster::new(seed, 5);
@@ -148,18 +153,18 @@ fn merge_keeps_the_keys_of_a_node_that_resumes_in_a_partition() {
     }
 }
 
-/// The side that has restarted some slots empty writes other keys there, and then loses a member.
 #[test]
-fn merge_keeps_unwritten_keys_after_a_pause_in_a_partition() {
+fn pause_that_takes_the_quorum_of_a_partition_costs_no_key() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 5);
         cluster.start(0..5);
         cluster.put(1, KEYS, "kept");
+
         cluster.partition([0, 1, 2]);
-        cluster.put(1, FILLERS, "other");
         cluster.world.pause(0, true);
         cluster.wait(4_000);
         cluster.world.pause(0, false);
+
         cluster.heal();
         cluster.assert_value(0..5, Some("kept"));
     }
@@ -176,7 +181,6 @@ fn quorum_protects_locks_and_counters_from_an_isolated_node() {
         let schedule = Schedule {
             nodes: 3,
             copies: 2,
-            quorum: 2,
             events: vec![isolation],
             ..Schedule::default()
         };
@@ -476,7 +480,7 @@ fn conditional_write_commits_before_deadline_when_an_owner_loses_tcp() {
 }
 
 #[test]
-fn writes_wait_for_the_lease_of_a_crashed_replica_only_once() {
+fn writes_wait_for_a_killed_replica_briefly_and_only_once() {
     // The skew shifts the replica's heartbeats against the primary's.
     let phases = [0, 70, 140]
         .into_iter()
@@ -493,7 +497,7 @@ fn writes_wait_for_the_lease_of_a_crashed_replica_only_once() {
             cluster.world.now_ms() - started_ms
         });
         assert!(
-            latencies_ms[0] <= 620 && latencies_ms[1] <= 20,
+            latencies_ms[0] <= 150 && latencies_ms[1] <= 20,
             "seed 1, skew {skew_ms} ms, crash after {after_ms} ms: wrong delays: {latencies_ms:?}"
         );
     }
@@ -583,16 +587,10 @@ fn flush_survives_partition_join_crash_and_restart() {
         cluster.start(0..4);
         cluster.put(0, KEYS, "old");
 
-        let pairs = [0, 1]
-            .into_iter()
-            .flat_map(|left| [(left, 2), (2, left), (left, 3), (3, left)]);
-        cluster.world.set_network_faults(NetworkFaults {
-            pairs: pairs.collect(),
-            ..NetworkFaults::default()
-        });
+        cluster.cut_off(&[3]);
         cluster.wait(5_000);
         cluster.flush(0);
-        cluster.assert_value(0..2, None);
+        cluster.assert_value(0..3, None);
 
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.wait(14_000);
@@ -809,7 +807,7 @@ impl Cluster {
         });
     }
 
-    /// Separates `left` from the other nodes, and waits until each side has formed its own ring.
+    /// Separates `left` from the other nodes, and waits until the nodes have noticed.
     fn partition(&mut self, left: impl Into<BTreeSet<usize>>) {
         let partition = Fault::Partition {
             left: left.into(),
@@ -823,7 +821,7 @@ impl Cluster {
         self.wait(4_000);
     }
 
-    /// Ends all network faults, and waits for the merge.
+    /// Ends all network faults, and waits for the recovery.
     fn heal(&mut self) {
         self.world.set_network_faults(NetworkFaults::default());
         self.wait(RECOVERY_MS);

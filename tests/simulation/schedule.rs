@@ -156,8 +156,6 @@ pub(crate) struct Schedule {
     pub(crate) zones: usize,
     /// The replication factor (`--copies`).
     pub(crate) copies: u8,
-    /// The `--quorum` of every node: either a majority of the initial nodes, or 0.
-    pub(crate) quorum: usize,
     pub(crate) events: Vec<Event>,
     /// An optional hot key that receives most operations. If set, each pause is delayed until a
     /// write to this key is in transit to the node that will be paused.
@@ -258,9 +256,6 @@ impl Schedule {
     /// | 16 | 3, 7, 11, 15 | a full cache with pauses, a crash, a join or a leave, a rolling restart |
     /// | 32 | 14, 23 | instead of the above, the outage of a zone, without and with a full cache |
     /// | 32 | 19 | instead of the above, a full cache with a fault that follows another |
-    ///
-    /// A seed with an odd number of 1 bits is strict, and so are all in the last row and those that
-    /// lose a quorum.
     pub(crate) fn generate(seed: u64, end_ms: u64) -> Schedule {
         let generator: fn(&mut StdRng, u64) -> Schedule = match seed % 16 {
             _ if seed % 32 == 14 => |random, _| zones::outage(random, Memory::Ample),
@@ -280,23 +275,7 @@ impl Schedule {
             _ => nemesis::fault_on_owners,
         };
 
-        let mut schedule = generator(&mut StdRng::seed_from_u64(seed), end_ms);
-        if seed.count_ones() % 2 == 1 {
-            schedule.make_strict();
-        }
-        schedule
-    }
-
-    pub(crate) fn is_strict(&self) -> bool {
-        self.quorum > 1
-    }
-
-    pub(crate) fn has_strict_partition(&self) -> bool {
-        self.is_strict() && self.has_partition()
-    }
-
-    fn make_strict(&mut self) {
-        self.quorum = self.nodes / 2 + 1;
+        generator(&mut StdRng::seed_from_u64(seed), end_ms)
     }
 
     /// Returns the total number of nodes, including nodes that join later.
@@ -397,7 +376,6 @@ impl fmt::Display for Schedule {
         let Schedule {
             nodes,
             copies,
-            quorum,
             target_key,
             memory,
             hot_reader,
@@ -420,7 +398,7 @@ impl fmt::Display for Schedule {
 
         write!(
             out,
-            "{nodes} nodes in {zones} zones, {copies} copies, quorum {quorum}, memory {memory:?}"
+            "{nodes} nodes in {zones} zones, {copies} copies, memory {memory:?}"
         )?;
         writeln!(
             out,

@@ -90,6 +90,8 @@ struct Running {
     process: Process,
     leave: CancellationToken,
     exited: CancellationToken,
+    starts_over: CancellationToken,
+    seeds: usize,
 }
 
 /// Returns the wall-clock time on the clients' host, in Unix milliseconds.
@@ -107,6 +109,7 @@ struct Launch {
     disk: Option<SimulatedDisk>,
     leave: CancellationToken,
     exited: CancellationToken,
+    starts_over: CancellationToken,
     fatal_errors: Rc<RefCell<Vec<String>>>,
     /// Whether the node is restarting in the same millisecond that it was killed.
     is_immediate_restart: bool,
@@ -218,6 +221,15 @@ impl World {
     /// Advances the simulation by one millisecond. Returns `true` if the clients have finished.
     pub(crate) fn step(&mut self) -> Result<bool, String> {
         self.deliver_unfiltered();
+        for node in 0..self.hosts.len() {
+            if let Some(running) = &self.hosts[node].process
+                && running.starts_over.is_cancelled()
+            {
+                let seeds = running.seeds;
+                self.kill(node);
+                self.start(node, seeds);
+            }
+        }
         let finished = self.sim.step().map_err(|error| error.to_string())?;
         self.fatal_errors
             .borrow_mut()
@@ -252,6 +264,8 @@ impl World {
             process: process.clone(),
             leave: CancellationToken::new(),
             exited: CancellationToken::new(),
+            starts_over: CancellationToken::new(),
+            seeds,
         };
 
         let mut config = config(
@@ -284,6 +298,7 @@ impl World {
             disk: self.disks.get(node).cloned(),
             leave: running.leave.clone(),
             exited: running.exited.clone(),
+            starts_over: running.starts_over.clone(),
             fatal_errors: self.fatal_errors.clone(),
             is_immediate_restart: host.killed_at_ms == Some(now_ms),
         };
@@ -400,6 +415,7 @@ async fn run(launch: Launch) {
         seed,
         disk,
         leave,
+        starts_over,
         fatal_errors,
         ..
     } = launch;
@@ -423,9 +439,14 @@ async fn run(launch: Launch) {
     tokio::select! {
         biased;
         () = leave.cancelled() => {}
-        stop = server.stop_requested() => {
-            if let Stop::Fatal(reason) = stop {
-                return report_fatal(reason);
+        stop = server.stop_requested() => match stop {
+            Stop::Leave => {}
+            Stop::Fatal(reason) => return report_fatal(reason),
+            Stop::StartOver(cause) => {
+                // Only a fault of the simulated disk makes it fail.
+                let _ = server.start_over(cause).await;
+                starts_over.cancel();
+                return;
             }
         }
     }

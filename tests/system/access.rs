@@ -718,6 +718,7 @@ fn cross_site_requests_are_rejected_unless_authenticated() {
         ("PUT", "/api/v1/cache/a"),
         ("GET", "/api/v1/cache/a"),
         ("POST", "/admin/cluster/rebalance"),
+        ("POST", "/admin/cluster/force"),
         ("POST", "/admin/cluster/leave"),
         ("POST", "/admin/reload"),
         ("POST", "/internal/cluster/leave"),

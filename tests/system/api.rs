@@ -399,6 +399,7 @@ fn leave_request_removes_live_and_dead_members() {
         cluster.is_converged()
     });
 
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
     let keys: Vec<_> = (0..200).map(|index| format!("key-{index}")).collect();
     for key in &keys {
         cluster[1].put(key, "value");

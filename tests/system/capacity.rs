@@ -12,7 +12,6 @@ use crate::restart::Saving;
 use crate::run_as_heavy;
 
 const QUEUES: &[&str] = &[
-    "--quorum=2",
     "--eviction-policy=noeviction",
     "--max-memory=16MiB",
     "--max-value-size=256KiB",
@@ -61,7 +60,7 @@ fn list_that_takes_most_of_a_node_survives_a_join_a_kill_and_a_warm_restart() {
         "--eviction-policy=noeviction",
         "--eviction-policy=allkeys-lru",
     ] {
-        let flags = [QUEUES[0], policy, QUEUES[2], QUEUES[3], "--repair-delay=3s"];
+        let flags = [policy, QUEUES[1], QUEUES[2], "--repair-delay=3s"];
         let mut saving = Saving::start(3, &[&flags]);
         let count = push(&mut saving.client(1), "jobs", 60);
         let assert_is_whole = |saving: &Saving, node| {

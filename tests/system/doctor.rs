@@ -38,7 +38,7 @@ fn doctor_finds_nothing_in_a_healthy_cluster() {
     assert!(
         result
             .stdout
-            .starts_with("no problems found on n2, n1, n3\nnote: default mode")
+            .starts_with("no problems found on n2, n1, n3\n")
             && result.stdout.contains("note: all nodes are in one zone"),
         "{}",
         result.stdout
@@ -117,6 +117,9 @@ fn doctor_reports_a_lone_node_with_seeds() {
             "1s",
         ],
     );
+    assert!(node.log().wait_for("waiting for the seeds"));
+    assert!(finds(node.address, "waiting for the seeds", "shoal force"));
+    assert_eq!(run(&["force", "--node", &node.address.to_string()]).code, 0);
     assert!(
         poll(WAIT_TIMEOUT, || node.is_healthy()),
         "{}",

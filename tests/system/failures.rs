@@ -32,23 +32,20 @@ fn crash_is_detected_within_two_and_a_half_seconds() {
 }
 
 #[test]
-fn forwarding_fails_until_owner_crash_is_detected() {
-    let mut cluster = Cluster::start_with(
-        2,
-        &[
-            "--copies",
-            "1",
-            "--detection",
-            "relaxed",
-            "--request-timeout",
-            "1s",
-        ],
-    );
+fn request_for_the_key_of_a_paused_sole_owner_fails_and_names_it() {
+    let mut cluster = Cluster::start_with(3, &["--copies=1", "--request-timeout=1s"]);
     let key = cluster.key_owned_by(2);
     cluster[1].put(&key, "value");
-    cluster.kill(2);
-    let message = cluster[1].read(&key).expect_error(500, "forward_failed");
-    assert!(message.contains("127.0.0.1:"), "{message}");
+    cluster.stop(2);
+    cluster.wait_until("the error names the owner", WAIT_TIMEOUT, || {
+        let response = cluster[1].read(&key);
+        assert!(response.status >= 500, "{}", response.text());
+        response.text().contains("n2")
+    });
+
+    cluster.resume(2);
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
+    assert_eq!(cluster[1].value(&key).as_deref(), Some("value"));
 }
 
 #[test]
@@ -74,6 +71,7 @@ fn keys_lost_in_a_crash_are_misses_and_can_be_rewritten() {
     cluster.wait_until("the survivors declare the node dead", WAIT_TIMEOUT, || {
         cluster.agrees_on(&[("n1", "healthy"), ("n2", "unhealthy"), ("n3", "healthy")])
     });
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
     for (key, value) in pairs(60) {
         let expected = (!lost.contains(&(key.clone(), value.clone()))).then_some(value);
         for node in cluster.running() {

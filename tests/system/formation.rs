@@ -8,15 +8,10 @@ use crate::cluster::Cluster;
 use crate::files::{TempDir, secret};
 use crate::node::{Node, cluster_name};
 use crate::ports::{bind_unused, unused_address};
-use crate::process::WAIT_TIMEOUT;
+use crate::process::{WAIT_TIMEOUT, run};
 use crate::proxy::Proxy;
 use crate::timing::{Timing, with_timing};
 
-/// A node starts a new cluster if none of its seeds responds within this time.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Every slot has two elections among all forty nodes, which is five million messages on one
-/// machine.
 #[test]
 #[ignore = "needs the optimized binary; run make test SUITE=timing"]
 fn forty_concurrent_joins_finish_within_a_minute() {
@@ -43,8 +38,8 @@ fn forty_concurrent_joins_finish_within_a_minute() {
     cluster.wait_until_replicated(Duration::from_secs(60).saturating_sub(started.elapsed()));
 }
 
-with_timing!(node_starts_alone_and_merges_when_its_seed_comes_up);
-fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
+with_timing!(node_waits_for_bad_seeds_until_forced_and_keeps_its_keys_when_one_comes_up);
+fn node_waits_for_bad_seeds_until_forced_and_keeps_its_keys_when_one_comes_up(timing: Timing) {
     // Three bad seeds: one is not listening yet, one never responds, and one does not resolve.
     let (seed, black_hole) = (unused_address(), bind_unused());
     let join = [
@@ -54,15 +49,16 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
     ];
 
     let mut cluster = Cluster::default();
-    let started = Instant::now();
-    cluster.adopt(Node::start("early", &["--join", &join.join(",")]));
-    cluster.wait_until("the node starts a new cluster", WAIT_TIMEOUT, || {
-        cluster.is_converged()
-    });
-    assert!(started.elapsed() >= JOIN_TIMEOUT, "{:?}", started.elapsed());
-    cluster[1]
-        .log()
-        .only("no running cluster found; forming the cluster");
+    let flags = ["--join", &join.join(","), "--join-timeout=1s"];
+    cluster.adopt(Node::start("early", &flags));
+    assert!(cluster[1].log().wait_for("waiting for the seeds"));
+    cluster[1].read("key").expect_error(503, "joining");
+
+    let force = ["force", "--node", &cluster[1].address.to_string()];
+    assert_eq!(run(&force).stdout, "declared gone: the absent seeds");
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
+    let again = run(&force);
+    assert!(again.code != 0 && again.stderr.contains("early waits for no node"));
 
     cluster[1].put("key", "kept");
     assert_eq!(cluster[1].value("key").as_deref(), Some("kept"));
@@ -73,7 +69,7 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
         timing.timeout(Duration::from_secs(5)),
         || cluster.is_converged(),
     );
-    // The seed may have started a separate cluster, whose slots are empty until they merge.
+    // The seed may have founded a cluster, which yields because it has no writes.
     cluster.wait_until_replicated(WAIT_TIMEOUT);
     for node in cluster.running() {
         assert_eq!(node.value("key").as_deref(), Some("kept"), "at {}", node.id);
@@ -82,8 +78,7 @@ fn node_starts_alone_and_merges_when_its_seed_comes_up(timing: Timing) {
 
 with_timing!(bad_seed_addresses_do_not_block_bootstrap);
 fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
-    // Three bad seeds: a web server, a node of another cluster, and a node that is unreachable over
-    // TCP.
+    // Two bad seeds: a web server, and a node of another cluster.
     let web = TcpListener::bind("127.0.0.1:0").expect("bind should succeed");
     let web_address = web.local_addr().expect("listener should have an address");
     std::thread::spawn(move || {
@@ -94,24 +89,16 @@ fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
     });
 
     let outsider = Node::start("x1", &["--cluster", "other"]);
-    let listen = unused_address();
-    let proxy = Proxy::start(listen);
-    proxy.blackhole_tcp();
-    let [first, second] = [(); 2].map(|()| unused_address());
-    let join = [web_address, outsider.address, proxy.address, first, second]
-        .map(|address| address.to_string());
-    let flags = ["--join", &join.join(",")];
-    let unreachable = Node::start_at(
-        "n3",
-        listen,
-        &[&flags[..], &["--advertise", &join[2]]].concat(),
-    );
+    let founders = [(); 3].map(|()| unused_address());
+    let seeds = [web_address, outsider.address].into_iter().chain(founders);
+    let join = Vec::from_iter(seeds.map(|address| address.to_string())).join(",");
 
     let mut cluster = Cluster::default();
-    cluster.adopt(Node::start_at("n1", first, &flags));
-    cluster.adopt(Node::start_at("n2", second, &flags));
+    for (id, address) in ["n1", "n2", "n3"].into_iter().zip(founders) {
+        cluster.adopt(Node::start_at(id, address, &["--join", &join]));
+    }
     cluster.wait_until(
-        "the two nodes form a cluster",
+        "the three nodes form a cluster",
         timing.timeout(Duration::from_secs(10)),
         || cluster.is_converged(),
     );
@@ -119,9 +106,15 @@ fn bad_seed_addresses_do_not_block_bootstrap(timing: Timing) {
     cluster[1].put("key", "kept");
     assert_eq!(cluster[2].value("key").as_deref(), Some("kept"));
 
+    let listen = unused_address();
+    let proxy = Proxy::start(listen);
+    proxy.blackhole_tcp();
+    let flags = ["--join", &join, "--advertise", &proxy.address.to_string()];
+    let unreachable = Node::start_at("n4", listen, &flags);
+
     // Members call their missing seeds four times a second.
     std::thread::sleep(Duration::from_secs(2));
-    assert_eq!(cluster[1].view().expect("n1 should run").members.len(), 2);
+    assert_eq!(cluster[1].view().expect("n1 should run").members.len(), 3);
     assert_eq!(
         unreachable.read("key").status,
         503,

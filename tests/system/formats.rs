@@ -37,10 +37,10 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
 
 #[test]
 fn files_of_the_first_release_load_whole() {
+    let _heavy = crate::run_with_all_slots();
     if skip_if_missing(&[Tool("python3"), Tool("openssl")]) {
         return;
     }
-    let _heavy = crate::run_with_all_slots();
     let directory = TempDir::new();
     let path = |name: &str| directory.path(name).display().to_string();
     let unpack = Command::new("python3")

@@ -349,8 +349,12 @@ fn eviction_of_an_old_value_at_a_replica_spares_the_new_one() {
     let _heavy = run_as_heavy();
     let mut cluster = Cluster::start_with(1, &["--eviction-policy=volatile-lru"]);
     cluster.add(&["--eviction-policy=volatile-lru", "--max-memory=1MiB"]);
+    cluster.add(&["--eviction-policy=volatile-lru"]);
     wait_until_replicated(&cluster);
-    let key = cluster.key_owned_by(1);
+    let mut keys = (0..).map(|number| format!("key{number}"));
+    let key = keys
+        .find(|key| cluster.owners_of(key) == ["n1", "n2"])
+        .unwrap();
     let other = format!("{{{key}}}other");
     let large = format!("{} EX 99", "v".repeat(550_000));
     let mut reader = client(&cluster, 1);

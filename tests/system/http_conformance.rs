@@ -327,6 +327,8 @@ fn request_fields_are_honored_or_rejected_with_the_right_status() {
         ("GET /api/v1/batch", "", "", 405),
         ("GET /internal/cluster/join", "", "", 405),
         ("GET /admin/cluster/rebalance", "", "", 405),
+        ("GET /admin/cluster/force", "", "", 405),
+        ("POST /admin/cluster/force", "", "", 412),
         ("POST /metrics", "", "", 405),
         // Paths.
         ("GET /console/none.js", "", "", 404),

@@ -493,7 +493,7 @@ fn requests_waiting_for_an_owner_do_not_use_header_memory() {
     // `--max-body-memory 32MiB` gives the node a 1 MiB budget for reading headers, enough for only
     // 128 of these requests. Each of the 300 must release its header memory before it waits for the
     // paused owner.
-    let mut cluster = Cluster::start_with(2, &["--max-body-memory", "32MiB"]);
+    let mut cluster = Cluster::start_with(3, &["--max-body-memory=32MiB", "--copies=3"]);
     cluster.stop(2);
     let (node, value) = (&cluster[1], vec![b'x'; 20 << 10]);
     std::thread::scope(|scope| {
@@ -512,8 +512,14 @@ fn requests_waiting_for_an_owner_do_not_use_header_memory() {
 
 #[test]
 fn request_stream_and_batch_limits_are_enforced() {
-    let flags = ["--max-requests", "2", "--max-event-streams", "1"];
-    let mut cluster = Cluster::start_with(2, &flags);
+    let flags = [
+        "--max-requests",
+        "2",
+        "--max-event-streams",
+        "1",
+        "--copies=3",
+    ];
+    let mut cluster = Cluster::start_with(3, &flags);
     let is_healthy = |cluster: &Cluster| cluster[1].get("/api/v1/health").status == 200;
     cluster.wait_until("the node is ready", WAIT_TIMEOUT, || is_healthy(&cluster));
 

@@ -18,6 +18,7 @@ mod commands;
 mod conditional;
 mod copy;
 mod datagrams;
+mod defaults;
 mod doc_examples;
 mod doctor;
 mod environment;

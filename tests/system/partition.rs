@@ -85,13 +85,10 @@ fn member_with_blackholed_tcp_is_excluded_from_the_ring(timing: Timing) {
     }
 }
 
-with_timing!(partitioned_pair_serves_on_both_sides_and_heals);
-fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
+with_timing!(partitioned_pair_waits_and_resumes_with_every_key);
+fn partitioned_pair_waits_and_resumes_with_every_key(timing: Timing) {
     let (cluster, proxies) = proxied_pair();
-    for key in ["before", "deleted", "contested"] {
-        cluster[1].put(key, "the split");
-    }
-    assert_eq!(cluster[2].value("before").as_deref(), Some("the split"));
+    cluster[1].put("key", "before");
 
     for proxy in &proxies {
         proxy.partition();
@@ -108,15 +105,18 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
         sees_as_dead(1, "n2") && sees_as_dead(2, "n1")
     });
 
-    for node in cluster.running() {
-        let key = format!("written at {}", node.id);
-        node.put(&key, "alone");
-        assert_eq!(node.value(&key).as_deref(), Some("alone"));
-        node.put("contested", &node.id);
+    for (node, other) in cluster.running().zip(["n2", "n1"]) {
+        cluster.wait_until("it refuses its clients", WAIT_TIMEOUT, || {
+            !node.is_healthy()
+        });
+        let refusal = node.request("PUT", &key_path("key"), &[], b"alone");
+        let refusal = refusal.expect_error(503, "undecided");
+        assert!(
+            refusal.contains(&format!("waiting for {other}")),
+            "{refusal}"
+        );
+        node.read("key").expect_error(503, "undecided");
     }
-    cluster[2]
-        .request("DELETE", &key_path("deleted"), &[], b"")
-        .expect(200);
 
     for proxy in &proxies {
         proxy.heal();
@@ -126,29 +126,8 @@ fn partitioned_pair_serves_on_both_sides_and_heals(timing: Timing) {
         timing.timeout(Duration::from_secs(5)),
         || cluster.is_converged(),
     );
-    cluster.wait_until("the two sides have merged", WAIT_TIMEOUT, || {
-        cluster.is_replicated()
-    });
-
+    cluster.wait_until_replicated(WAIT_TIMEOUT);
     for node in cluster.running() {
-        let values = ["before", "deleted", "contested"].map(|key| node.value(key));
-        assert_eq!(
-            values,
-            [Some("the split".into()), None, None],
-            "at {}",
-            node.id
-        );
-    }
-
-    // A side wins the merge of each slot to which only it has written.
-    for key in ["written at n1", "written at n2"] {
-        for node in cluster.running() {
-            assert_eq!(
-                node.value(key).as_deref(),
-                Some("alone"),
-                "{key:?}, read at {}",
-                node.id
-            );
-        }
+        assert_eq!(node.value("key").as_deref(), Some("before"), "{}", node.id);
     }
 }

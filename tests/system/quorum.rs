@@ -1,4 +1,4 @@
-//! `--quorum` from an operator's point of view. The simulation and `tests/network` cover network
+//! The floor that `--quorum` sets, from an operator's point of view. The simulation and `tests/network` cover network
 //! partitions.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,21 +29,19 @@ fn node_is_not_ready_until_it_sees_a_quorum() {
         "{reason}"
     );
 
-    // The second node has `--quorum 3`. It joins, but refuses its clients until there is a third.
+    // The second node has `--quorum 3`, so it founds no cluster until there is a third.
     cluster.add(&["--quorum", "3"]);
-    cluster.wait_until("the second node is admitted", WAIT_TIMEOUT, || {
-        cluster[2].get("/api/v1/health").json()["status"] == "no_quorum"
+    cluster.wait_until("the second node sees the first", WAIT_TIMEOUT, || {
+        let reason = cluster[2].read("key").expect_error(503, "joining");
+        reason.contains("2 of 3 members seen (--quorum)")
     });
-    cluster[2].read("key").expect_error(503, "undecided");
 
     cluster.add(&["--quorum", "2"]);
     cluster.wait_until("all nodes are ready", WAIT_TIMEOUT, || {
         cluster.is_converged()
     });
-    for failure in ["joining", "undecided"] {
-        let problem = format!("warning: GET failed with {failure}");
-        assert!(finds(cluster[1].address, &problem, "was starting"));
-    }
+    let problem = "warning: GET failed with joining";
+    assert!(finds(cluster[1].address, problem, "was starting"));
 }
 
 #[test]
@@ -54,7 +52,6 @@ fn node_below_the_quorum_serves_nothing_until_a_reload() {
     let [mut client, mut subscriber] = [(); 2].map(|()| Redis::connect(cluster[1].address));
     client.expect(&[("INCR counter", ":1")]);
     subscriber.query("SUBSCRIBE news");
-    assert!(cluster[1].log().wait_for("strict mode"));
 
     cluster.kill(2);
     assert_eq!([client.reply(), subscriber.reply()], ["closed"; 2]);
@@ -109,7 +106,7 @@ fn node_below_the_quorum_serves_nothing_until_a_reload() {
 #[test]
 fn busy_counter_with_three_replicas_never_goes_down() {
     let _heavy = crate::run_as_heavy();
-    let cluster = Cluster::start_with(3, &["--quorum=2", "--copies=3"]);
+    let cluster = Cluster::start_with(3, &["--copies=3"]);
     let mut readers = Vec::from_iter(cluster.addresses().into_iter().map(Client::connect));
     let is_done = AtomicBool::new(false);
 

@@ -27,8 +27,6 @@ use crate::node::{Node, key_path};
 use crate::ports::unused_address;
 use crate::process::{WAIT_TIMEOUT, binary, faketime_variables, poll, poll_every, run};
 
-const DEFAULT: &[&str] = &[];
-const STRICT: &[&str] = &["--quorum=2"];
 const SMALL: &[&str] = &["--max-memory=8MiB", "--max-value-size=256KiB"];
 /// It ends as soon as all nodes are stopping and one has left, so it costs this only once.
 const STOP_DELAY: &str = "--stop-delay=2s";
@@ -173,8 +171,8 @@ fn write_samples(client: &mut Client) -> Vec<&'static str> {
 #[test]
 fn full_cluster_that_stops_under_transactions_starts_warm() {
     let _heavy = crate::run_as_heavy();
-    for (mode, order) in [(DEFAULT, [3, 1, 2]), (STRICT, [2, 3, 1])] {
-        let mut saving = Saving::start(3, &[mode, SMALL, &[STOP_DELAY]]);
+    for order in [[3, 1, 2], [2, 3, 1]] {
+        let mut saving = Saving::start(3, &[SMALL, &[STOP_DELAY]]);
         fill(&saving.cluster);
         let mut client = saving.client(1);
         let reads = write_samples(&mut client);
@@ -257,156 +255,125 @@ fn nodes_that_stop_together_without_a_data_directory_evict_nothing() {
 }
 
 #[test]
-fn one_missing_file_empties_the_cache_unless_it_has_a_quorum() {
+fn one_missing_copied_or_old_file_costs_no_key() {
     let _heavy = crate::run_as_heavy();
     let sessions = keys("session", 0..300);
-    for mode in [DEFAULT, STRICT] {
-        let mut saving = Saving::start(3, &[mode, SMALL, &[STOP_DELAY, "--repair-delay=8s"]]);
-        let older = saving.directory.path("older");
-        let faults: [&dyn Fn(&Saving); 3] = [
-            &|saving| fs::rename(saving.file(3), &older).unwrap(),
-            &|saving| _ = fs::copy(saving.file(1), saving.file(3)).unwrap(),
-            &|saving| _ = fs::copy(&older, saving.file(3)).unwrap(),
-        ];
+    let mut saving = Saving::start(3, &[SMALL, &[STOP_DELAY, "--repair-delay=8s"]]);
+    let older = saving.directory.path("older");
+    let faults: [&dyn Fn(&Saving); 3] = [
+        &|saving| fs::rename(saving.file(3), &older).unwrap(),
+        &|saving| _ = fs::copy(saving.file(1), saving.file(3)).unwrap(),
+        &|saving| _ = fs::copy(&older, saving.file(3)).unwrap(),
+    ];
 
-        for (round, fault) in faults.into_iter().enumerate() {
-            fill(&saving.cluster);
-            saving.client(1).set_all(&sessions, &round.to_string());
-            saving.stop(&[1, 2, 3]);
-            fault(&saving);
-            saving.resume(&[1, 2, 3]);
+    for (round, fault) in faults.into_iter().enumerate() {
+        fill(&saving.cluster);
+        saving.client(1).set_all(&sessions, &round.to_string());
+        saving.stop(&[1, 2, 3]);
+        fault(&saving);
+        saving.resume(&[1, 2, 3]);
 
-            let expected = match mode {
-                DEFAULT => Reply::Nil,
-                _ => Reply::Text(round.to_string()),
-            };
-            let reads = sessions.iter().map(|key| format!("GET {key}"));
-            let values = saving.client(3).retrying(reads);
-            assert!(
-                values.iter().all(|value| *value == expected),
-                "{mode:?} {round}"
-            );
-        }
+        let expected = Reply::Text(round.to_string());
+        let reads = sessions.iter().map(|key| format!("GET {key}"));
+        let values = saving.client(3).retrying(reads);
+        assert!(
+            values.iter().all(|value| *value == expected),
+            "round {round}"
+        );
     }
 }
 
 #[test]
-fn cluster_names_the_node_that_it_waits_for_and_then_starts_without_it() {
+fn minority_names_whom_it_awaits_and_a_late_file_revives_no_key() {
     let sessions = keys("session", 0..300);
-    for mode in [DEFAULT, STRICT] {
-        let delays = [STOP_DELAY, "--repair-delay=6s", "--join-timeout=1s"];
-        let mut saving = Saving::start(3, &[mode, &delays]);
-        saving.client(1).set_all(&sessions, "old");
-        saving.stop(&[1, 2, 3]);
-        saving.begin(&[1, 2]);
+    let mut saving = Saving::start(3, &[&[STOP_DELAY, "--join-timeout=1s"]]);
+    saving.client(1).set_all(&sessions, "old");
+    saving.stop(&[1, 2, 3]);
+    saving.begin(&[1]);
 
-        let node = &saving.cluster[1];
-        let waiting = "waiting for n3 to return";
-        assert!(poll(WAIT_TIMEOUT, || node
-            .get("/readyz")
-            .text()
-            .contains(waiting)));
-        assert!(finds(node.address, waiting, "start the missing nodes"));
-        wait_until_replicated(&saving.cluster);
-        assert_eq!(
-            node.log().with_message("waiting for nodes to return")[0]["nodes"],
-            "n3"
-        );
+    let node = &saving.cluster[1];
+    let waiting = "waiting for n2, n3";
+    assert!(poll(WAIT_TIMEOUT, || node
+        .get("/readyz")
+        .text()
+        .contains(waiting)));
+    assert!(finds(node.address, waiting, "shoal force"));
+    assert!(node.log().wait_for("waiting for nodes to return"));
 
-        let kept = saving.client(1).existing(&sessions).len();
-        if mode == DEFAULT {
-            assert_eq!((kept, saving.results(1)), (0, vec!["missing_files".into()]));
-            assert!(finds(
-                node.address,
-                "too few nodes have returned",
-                "--repair-delay"
-            ));
-        } else {
-            assert_eq!((kept, saving.results(1)), (300, vec!["restored".into()]));
-        }
+    saving.resume(&[2]);
+    assert_eq!(saving.client(1).existing(&sessions), sessions);
+    assert_eq!(saving.results(1), ["restored"]);
 
-        saving.client(1).query("FLUSHALL");
-        saving.resume(&[3]);
-        assert_eq!(saving.results(3), ["running_cluster"]);
-        assert_eq!(saving.client(3).existing(&sessions), [""; 0]);
-    }
+    saving.client(1).query("FLUSHALL");
+    saving.resume(&[3]);
+    assert_eq!(saving.client(3).existing(&sessions), [""; 0]);
 }
 
 #[test]
 fn nodes_that_stop_in_turn_keep_the_writes_in_between() {
     let _heavy = crate::run_as_heavy();
     let sessions = keys("session", 0..300);
-    for mode in [DEFAULT, STRICT] {
-        let mut saving = Saving::start(3, &[mode, SMALL]);
-        fill(&saving.cluster);
-        saving.client(1).set_all(&sessions, "old");
+    let mut saving = Saving::start(3, &[SMALL]);
+    fill(&saving.cluster);
+    saving.client(1).set_all(&sessions, "old");
 
-        saving.stop(&[1]);
-        let deletes = sessions[..100].iter().map(|key| format!("DEL {key}"));
-        saving.client(3).retrying(deletes);
-        saving.stop(&[2]);
-        // A strict node alone takes no write.
-        let last = if mode == DEFAULT { "new" } else { "old" };
-        if mode == DEFAULT {
-            saving.client(3).set_all(&sessions[100..], last);
-        }
-        saving.stop(&[3]);
+    saving.stop(&[1]);
+    let deletes = sessions[..100].iter().map(|key| format!("DEL {key}"));
+    saving.client(3).retrying(deletes);
+    saving.stop(&[2]);
+    saving.client(3).set_all(&sessions[100..], "new");
+    saving.stop(&[3]);
 
-        saving.resume(&[1, 2, 3]);
-        let mut client = saving.client(1);
-        assert_eq!(client.existing(&sessions), sessions[100..]);
-        assert_eq!(client.query("GET session:200").text(), last);
-    }
+    saving.resume(&[1, 2, 3]);
+    let mut client = saving.client(1);
+    assert_eq!(client.existing(&sessions), sessions[100..]);
+    assert_eq!(client.query("GET session:200").text(), "new");
 }
 
 #[test]
 fn node_that_starts_while_the_others_stop_waits_for_them() {
     let _heavy = crate::run_as_heavy();
     let sessions = keys("session", 0..300);
-    for mode in [DEFAULT, STRICT] {
-        let mut saving = Saving::start(3, &[mode, SMALL]);
-        fill(&saving.cluster);
-        saving.client(1).set_all(&sessions, "old");
-        saving.stop(&[1, 2, 3]);
-        saving.flags.push("--stop-delay=4s".into());
-        saving.resume(&[1, 2, 3]);
+    let mut saving = Saving::start(3, &[SMALL]);
+    fill(&saving.cluster);
+    saving.client(1).set_all(&sessions, "old");
+    saving.stop(&[1, 2, 3]);
+    saving.flags.push("--stop-delay=4s".into());
+    saving.resume(&[1, 2, 3]);
 
-        saving.stop(&[1]);
-        saving.client(2).retrying(["DEL session:0".into()]);
-        saving.cluster.request_shutdown(2);
-        saving.cluster.request_shutdown(3);
-        saving.begin(&[1]);
-        for number in [2, 3] {
-            saving.cluster.wait_for_exit(number);
-            assert!(
-                saving.file(1).exists(),
-                "n1 has joined the stopping cluster"
-            );
-        }
-
-        saving.resume(&[2, 3]);
-        assert_eq!(saving.client(1).existing(&sessions), sessions[1..]);
+    saving.stop(&[1]);
+    saving.client(2).retrying(["DEL session:0".into()]);
+    saving.cluster.request_shutdown(2);
+    saving.cluster.request_shutdown(3);
+    saving.begin(&[1]);
+    for number in [2, 3] {
+        saving.cluster.wait_for_exit(number);
+        assert!(
+            saving.file(1).exists(),
+            "n1 has joined the stopping cluster"
+        );
     }
+
+    saving.resume(&[2, 3]);
+    assert_eq!(saving.client(1).existing(&sessions), sessions[1..]);
 }
 
 #[test]
 fn file_is_used_once() {
     let sessions = keys("session", 0..300);
-    for mode in [DEFAULT, STRICT] {
-        let mut saving = Saving::start(3, &[mode, SMALL, &[STOP_DELAY]]);
-        fill(&saving.cluster);
-        saving.client(1).set_all(&sessions, "old");
-        saving.stop(&[1, 2, 3]);
-        saving.resume(&[1, 2, 3]);
-        assert_eq!(saving.client(1).existing(&sessions), sessions);
+    let mut saving = Saving::start(3, &[SMALL, &[STOP_DELAY]]);
+    fill(&saving.cluster);
+    saving.client(1).set_all(&sessions, "old");
+    saving.stop(&[1, 2, 3]);
+    saving.resume(&[1, 2, 3]);
+    assert_eq!(saving.client(1).existing(&sessions), sessions);
 
-        saving.client(1).set_all(&sessions, "new");
-        for number in 1..=3 {
-            saving.cluster.kill(number);
-        }
-        saving.resume(&[1, 2, 3]);
-        assert_eq!(saving.client(1).query("DBSIZE").integer(), 0);
+    saving.client(1).set_all(&sessions, "new");
+    for number in 1..=3 {
+        saving.cluster.kill(number);
     }
+    saving.resume(&[1, 2, 3]);
+    assert_eq!(saving.client(1).query("DBSIZE").integer(), 0);
 }
 
 #[test]
@@ -536,7 +503,7 @@ fn cluster_that_is_full_of_small_keys_without_a_ttl_gets_them_all_back() {
         "--max-value-size=64KiB",
         "--eviction-policy=volatile-lru",
     ];
-    let mut saving = Saving::start(3, &[STRICT, &memory, &[STOP_DELAY]]);
+    let mut saving = Saving::start(3, &[&memory, &[STOP_DELAY]]);
     let mut client = saving.client(1);
     for first in (0..40_000).step_by(100) {
         client.pipeline(&Vec::from_iter(

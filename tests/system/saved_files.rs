@@ -24,30 +24,6 @@ fn put_back(saving: &Saving, numbers: &[usize]) {
     }
 }
 
-/// Starts one of two stopped nodes too late. It joins the other, unless that one `starts_again`.
-/// Either way the `sessions` are gone, until the files are put back.
-fn start_apart_and_put_back(
-    saving: &mut Saving,
-    [early, late]: [usize; 2],
-    starts_again: bool,
-    sessions: &[String],
-) {
-    saving.resume(&[early]);
-    if starts_again {
-        saving.stop(&[early]);
-        saving.begin(&[early]);
-    }
-    saving.resume(&[late]);
-    assert_eq!(saving.client(1).existing(sessions), [""; 0]);
-
-    saving.stop(&[1, 2]);
-    put_back(saving, &[1, 2]);
-    let impatient = std::mem::take(&mut saving.flags);
-    saving.resume(&[1, 2]);
-    saving.flags = impatient;
-    assert_eq!(saving.client(1).existing(sessions), sessions);
-}
-
 #[test]
 fn repeated_signals_do_not_end_a_save() {
     let sessions = keys("session", 0..5000);
@@ -82,12 +58,8 @@ fn later_signal_ends_the_stop_delay_and_still_saves() {
 #[test]
 fn nodes_that_all_stop_do_not_sit_out_the_stop_delay() {
     let sessions = keys("session", 0..300);
-    for (nodes, mode) in [
-        (&[1][..], &[][..]),
-        (&[1, 2, 3], &[]),
-        (&[1, 2, 3], &["--quorum=2"]),
-    ] {
-        let mut saving = Saving::start(nodes.len(), &[mode, &["--stop-delay=5m"]]);
+    for nodes in [&[1][..], &[1, 2, 3]] {
+        let mut saving = Saving::start(nodes.len(), &[&["--stop-delay=5m"]]);
         saving.client(1).set_all(&sessions, "v");
         saving.stop(nodes);
         saving.resume(nodes);
@@ -103,7 +75,7 @@ fn files_outlive_starts_with_a_wrong_setting_and_can_be_put_back() {
     let [right, wrong] = ["right", "wrong"]
         .map(|name| format!("--cluster-secret-file={}", directory.write(name, &secret())));
     let sessions = keys("session", 0..300);
-    let mut saving = Saving::start(3, &[&["--quorum=2", &right]]);
+    let mut saving = Saving::start(3, &[&["--join-timeout=5s", &right]]);
     saving.client(1).set_all(&sessions, "v");
 
     for (flags, cause) in [
@@ -134,7 +106,7 @@ fn files_outlive_starts_with_a_wrong_setting_and_can_be_put_back() {
 }
 
 #[test]
-fn files_outlive_a_start_without_all_nodes_but_not_a_rolling_restart() {
+fn rolling_restart_leaves_no_file() {
     let sessions = keys("session", 0..300);
     let mut saving = Saving::start(2, &[IMPATIENT]);
     saving.client(1).set_all(&sessions, "v");
@@ -148,24 +120,31 @@ fn files_outlive_a_start_without_all_nodes_but_not_a_rolling_restart() {
             0
         );
     }
-
-    for starts_again in [false, true] {
-        saving.stop(&[1, 2]);
-        start_apart_and_put_back(&mut saving, [1, 2], starts_again, &sessions);
-    }
+    assert_eq!(saving.client(1).existing(&sessions), sessions);
 }
 
 #[test]
-fn file_without_replicas_is_kept_because_it_vouches_for_others() {
+fn file_outlives_a_forced_start_and_can_be_put_back() {
     let sessions = keys("session", 0..300);
-    for (order, starts_again) in [([1, 2], false), ([1, 2], true), ([2, 1], false)] {
-        let mut saving = Saving::start(2, &[IMPATIENT]);
-        saving.client(1).set_all(&sessions, "v");
-        // Node 2 hands off all of its replicas.
-        saving.stop(&[2]);
-        saving.stop(&[1]);
-        start_apart_and_put_back(&mut saving, order, starts_again, &sessions);
-    }
+    let mut saving = Saving::start(3, &[&["--stop-delay=20s", "--join-timeout=1s"]]);
+    saving.client(1).set_all(&sessions, "v");
+    saving.stop(&[1, 2, 3]);
+
+    saving.begin(&[1]);
+    assert!(
+        saving.cluster[1]
+            .log()
+            .wait_for("waiting for nodes to return")
+    );
+    let forced = run(&["force", "--node", &saving.cluster[1].address.to_string()]);
+    assert_eq!(forced.stdout, "declared gone: n2, n3", "{}", forced.stderr);
+    saving.resume(&[]);
+    assert_eq!(saving.client(1).existing(&sessions), [""; 0]);
+
+    saving.stop(&[1]);
+    put_back(&saving, &[1]);
+    saving.resume(&[1, 2, 3]);
+    assert_eq!(saving.client(1).existing(&sessions), sessions);
 }
 
 #[test]
@@ -173,13 +152,13 @@ fn file_of_a_later_format_is_kept_unchanged() {
     let mut saving = Saving::start(1, &[]);
     saving.stop(&[1]);
     let mut saved = fs::read(saving.file(1)).unwrap();
-    saved[b"shoal\0".len()] = 2;
+    saved[b"shoal\0".len()] = 3;
     fs::write(saving.file(1), &saved).unwrap();
 
     saving.resume(&[1]);
     assert!(finds(
         saving.cluster[1].address,
-        "the file has format 2",
+        "the file has format 3",
         "put back"
     ));
     let files = fs::read_dir(saving.file(1).parent().unwrap()).unwrap();

@@ -517,6 +517,10 @@ fn start_with_impostor_as_seed(file: &str) -> (Node, String) {
 fn impostor_cannot_keep_a_node_from_ever_starting_a_cluster() {
     let dir = TempDir::new();
     let (node, _) = start_with_impostor_as_seed(&dir.write("secret", &secret()));
+    // A node that takes a seed for a member with other settings never gets this far.
+    assert!(node.log().wait_for("no running cluster found"));
+    node.request("POST", "/admin/cluster/force", &[], b"")
+        .expect(200);
     assert!(
         poll(WAIT_TIMEOUT, || node.is_healthy()),
         "{}",

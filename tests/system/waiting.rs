@@ -155,7 +155,11 @@ fn blocked_client_gets_earlier_replies_and_one_that_has_left_takes_nothing() {
     let mut operator = Redis::connect(cluster[2].address);
     assert!(operator.query("INFO clients").contains("blocked_clients:1"));
     assert!(operator.query("CLIENT LIST").contains("flags=b"));
-    assert!(finds(cluster[1].address, "blocking pops", "--quorum"));
+    assert!(finds(
+        cluster[1].address,
+        "blocking pops",
+        "--eviction-policy noeviction"
+    ));
 
     drop(gone);
     wait_for_blocked(&cluster[2], 0);

@@ -116,11 +116,7 @@ fn replies_keep_their_encoding() {
 fn control_messages_keep_their_encoding() {
     let samples = include_str!("control.txt");
     check_packets::<ControlMessage>(samples);
-    for path in [
-        r#""?""#,
-        r#"{"Protocol": "?"}"#,
-        r#"{"Protocol": {"Slot": [0, 0, "?"]}}"#,
-    ] {
+    for path in [r#""?""#, r#"{"Protocol": "?"}"#] {
         assert_variants_are_sampled::<ControlMessage>(samples, path);
     }
 }

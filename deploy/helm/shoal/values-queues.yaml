@@ -1,4 +1,4 @@
-# A product that keeps its jobs beside its cache. The chart sets the quorum. See docs/settings.md.
+# A product that keeps its jobs beside its cache. See docs/settings.md.
 settings:
   # A full cluster refuses new jobs, instead of evicting a queue.
   eviction-policy: noeviction

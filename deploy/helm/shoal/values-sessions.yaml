@@ -1,4 +1,4 @@
-# Sessions, locks and counters. The chart sets the quorum. See docs/settings.md.
+# Sessions, locks and counters. See docs/settings.md.
 settings:
   # A full cluster refuses writes, instead of evicting a lock.
   eviction-policy: noeviction

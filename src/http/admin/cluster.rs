@@ -1,4 +1,4 @@
-//! Admin endpoints that report cluster status, locate a key's owners, and run the leave, reload and
+//! Admin endpoints that report cluster status, locate a key's owners, and run the leave, force, reload and
 //! rebalance actions.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::http::shared::request;
 use crate::http::shared::state::HttpEdge;
 use crate::http::shared::status::{cache_stats, cluster_stats, now};
 use crate::membership::rfc3339;
-use crate::node::Presence;
+use crate::node::{NodeError, Presence};
 use crate::types::NodeId;
 
 /// `GET /admin/cluster`
@@ -79,17 +79,22 @@ pub(crate) async fn metrics(State(edge): State<HttpEdge>) -> Json<Value> {
 /// node, and defaults to this node.
 pub(crate) async fn leave(State(edge): State<HttpEdge>, uri: Uri) -> Result<Json<Value>, ApiError> {
     let target = proxy::node_param(&uri)?.unwrap_or_else(|| edge.node.id().clone());
-    let removed = if edge.node.restart.expects(&target) {
-        let forgotten = edge.node.restart.forget(&target).await;
-        forgotten.map_err(|error| error.to_string())
-    } else {
-        let removed = edge.node.membership.remove(&target).await;
-        removed.map_err(|error| error.to_string())
-    };
-    removed.map_err(|reason| ApiError::internal("remove_node_error", reason))?;
-    edge.node.replicas.repair_now();
+    let removed = edge.node.remove_member(&target).await;
+    removed.map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
     Ok(Json(
         json!({"message": "leaving", "node_id": target, "timestamp": now(&edge.node)}),
+    ))
+}
+
+/// `POST /admin/cluster/force`: declares the nodes gone for which this one waits.
+pub(crate) async fn force(State(edge): State<HttpEdge>) -> Result<Json<Value>, ApiError> {
+    let node = &edge.node;
+    let gone = node.force().await.ok_or_else(|| {
+        let reason = format!("{} waits for no node", node.id());
+        NodeError::PreconditionFailed(reason)
+    })?;
+    Ok(Json(
+        json!({"message": "forced", "node_id": node.id(), "gone": gone, "timestamp": now(node)}),
     ))
 }
 

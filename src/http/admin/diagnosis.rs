@@ -120,6 +120,9 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "quorum": node.lifecycle().quorum().configured,
         "no_quorum": node.lifecycle().check_quorum().err().map(|error| error.to_string()),
         "losses": node.losses.recent(),
+        "lost_percent": node.losses.lost_percent(),
+        "awaited": node.replicas.views().watch().borrow().awaited,
+        "lifeline_error": node.lifelines.why_unusable(),
         "restore": node.restart.report(),
         "kept_files": node.restart.kept_files(),
         "ring_members": node.ring().members().len(),
@@ -147,7 +150,7 @@ async fn diagnose(edge: &HttpEdge, probes: bool) -> Value {
         "repair_waiting_slots": node.readings().repair_waiting_slots,
         "repair_stopped_slots": node.replicas.stopped_slots(),
         "blocking_pops": node.metrics.blocking_pops.get(),
-        "eviction_policy": node.eviction_policy().to_string(),
+        "eviction_policy": node.config.store.policy.to_string(),
         "has_data_dir": node.restart.will_save(),
         "timestamp": rfc3339(node.clock.wall()),
     })

@@ -48,7 +48,15 @@ pub(crate) fn target_member<B>(
     let Some(node_id) = node_param(uri)?.filter(|node_id| node_id != edge.node.id()) else {
         return Ok(None);
     };
-    if [paths::EVENTS, paths::REBALANCE, paths::RELOAD, paths::TOKEN].contains(&uri.path()) {
+    if [
+        paths::EVENTS,
+        paths::FORCE,
+        paths::REBALANCE,
+        paths::RELOAD,
+        paths::TOKEN,
+    ]
+    .contains(&uri.path())
+    {
         return Err(ApiError::invalid(format!(
             "{} does not support the node= parameter; send the request directly to the target node",
             uri.path()

@@ -151,7 +151,7 @@ impl Waiting<'_> {
     }
 
     /// Takes the lease on a key that a read has missed, unless another caller has it. It looks first,
-    /// because even a refused write counts as one in a merge.
+    /// because even a refused write goes to every replica.
     async fn claim(&self, key: &Key, lease: Duration) -> Result<Claim, NodeError> {
         let metadata = Program::new(Call::new("metadata", key.clone(), []), UnixMs::default());
         let metadata = metadata.expect("a call with one key should have one slot");

@@ -59,7 +59,7 @@ function describe(kind, data) {
   switch (kind) {
     case 'ring_changed': return t(kind, data.members);
     case 'sync_done': return t(kind, data.node_id, data.keys);
-    case 'keys_lost': return t(`lost_${data.cause}`, data.node_id, data.slots);
+    case 'keys_lost': return t(`lost_${data.cause}`, data.node_id, data.slots, data.percent);
     case 'repaired': return t(kind, data.seconds.toFixed(1));
     case 'moved': return t(kind, data.from, data.to);
     default: return t(kind, data.node_id, data.protocol?.toUpperCase());

@@ -8,7 +8,7 @@ import { Events } from './events.js';
 import { notes, problems, withProblems } from './findings.js';
 import { History } from './history.js';
 import { Key } from './key.js';
-import { health, memberTable, missingReplicas, mode } from './members.js';
+import { health, memberTable, missingReplicas } from './members.js';
 import { commands, parse } from './metrics.js';
 import { Ring } from './ring.js';
 import { clientGroups, commandTotals, hotKeys, largestKeys, largestPrefixes, slowCommands } from './tables.js';
@@ -168,7 +168,7 @@ function drawMembers() {
   const shortage = missingReplicas(members);
   ring.draw(members, members.find((member) => member.node_id === chosen), Boolean(shortage));
   show($('members'), memberTable(members, { chosen, choose, leave: leaveCluster }));
-  $('agreement').textContent = members.length ? `${agreement()} ${mode(members)}` : '';
+  $('agreement').textContent = members.length ? agreement() : '';
   $('replicas').textContent = shortage;
 }
 

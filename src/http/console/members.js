@@ -30,13 +30,6 @@ export function health(members, hasLoss) {
   return { text, status: hasFailed ? 'unhealthy' : impaired.length || repairs ? 'suspect' : 'healthy' };
 }
 
-/** Says whether the cluster has a quorum, once the metrics have arrived. */
-export function mode(members) {
-  const known = members.filter((member) => member.status === 'healthy' && member.metrics?.size);
-  if (!known.length) return '';
-  return t(known.every((member) => sum(member.metrics, 'shoal_quorum') > 1) ? 'strictMode' : 'defaultMode');
-}
-
 /** Returns the table's header and rows. `choose` and `leave` are callbacks for user actions. */
 export function memberTable(members, { chosen, choose, leave }) {
   const head = (name) => h('th', { scope: 'col', class: NUMBERS.includes(name) && 'number' }, t(name));

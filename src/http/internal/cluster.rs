@@ -81,11 +81,9 @@ pub(crate) async fn leave(
     let _in_flight = edge.tenants.operators.begin(1).await?;
     let node_id = parse_node_id(&node_id)?;
     edge.node
-        .membership
-        .remove(&node_id)
+        .remove_member(&node_id)
         .await
         .map_err(|error| ApiError::internal("remove_node_error", error.to_string()))?;
-    edge.node.replicas.repair_now();
     Ok(Json(
         json!({"message": "leaving", "node_id": node_id, "timestamp": timestamp()}),
     ))

@@ -16,6 +16,7 @@ use crate::http::shared::error::ApiError;
 use crate::http::shared::state::{HttpEdge, LogKind};
 use crate::http::shared::stream::HttpStream;
 use crate::link::{self, Accepted, Lane, LinkRejection, Rejected, Responder};
+use crate::replication::views::Input;
 use crate::runtime::spawn_critical;
 use crate::security::Stream;
 
@@ -54,7 +55,12 @@ fn try_upgrade(
         return Err(ApiError::invalid(reason));
     }
 
-    let lane = Lane::parse(header(headers, Lane::HEADER));
+    let is_lifeline = header(headers, Lane::HEADER) == Some(link::LIFELINE);
+    let lane = if is_lifeline {
+        Lane::Control
+    } else {
+        Lane::parse(header(headers, Lane::HEADER))
+    };
     let frame_bytes = edge
         .link
         .peer_frame_bytes_max(header(headers, link::FRAME_HEADER));
@@ -91,6 +97,7 @@ fn try_upgrade(
             caller,
             hyper::upgrade::on(request),
             (lane, frame_bytes),
+            is_lifeline,
             handshake,
         ),
     );
@@ -162,6 +169,7 @@ async fn run_link(
     caller: Caller,
     upgrade: hyper::upgrade::OnUpgrade,
     (lane, frame_bytes): (Lane, usize),
+    is_lifeline: bool,
     handshake: Responder,
 ) {
     // Recover the underlying stream from the HTTP wrappers.
@@ -207,6 +215,7 @@ async fn run_link(
         caller,
         (stream, buffered),
         (lane, frame_bytes),
+        is_lifeline,
         accepted,
     );
     edge.link.on_lane(lane, || spawn_critical("link", serving));
@@ -217,6 +226,7 @@ async fn serve_link(
     caller: Caller,
     (stream, buffered): (Stream, BytesMut),
     (lane, frame_bytes): (Lane, usize),
+    is_lifeline: bool,
     accepted: Accepted,
 ) {
     let close = |reason: String| {
@@ -225,16 +235,25 @@ async fn serve_link(
     };
 
     let Accepted { key, ciphers } = accepted;
-    let service = Arc::new(edge.node.clone());
-    let serving = link::serve(
-        stream,
-        &buffered,
-        (lane, frame_bytes),
-        service,
-        ciphers,
-        &edge.link,
-        &edge.node.metrics,
-    );
+    let serving = async {
+        if is_lifeline {
+            if let Some(vote) = edge.node.lifelines.watch(stream, buffered, ciphers).await {
+                edge.node.replicas.views().tell(Input::Proof(vote));
+            }
+            return Ok(());
+        }
+        let service = Arc::new(edge.node.clone());
+        link::serve(
+            stream,
+            &buffered,
+            (lane, frame_bytes),
+            service,
+            ciphers,
+            &edge.link,
+            &edge.node.metrics,
+        )
+        .await
+    };
 
     tokio::select! {
         biased;

@@ -11,6 +11,7 @@ use http_body_util::BodyExt;
 use hyper::HeaderMap;
 use hyper::body::Body;
 use hyper::header::CONTENT_LENGTH;
+use smallvec::SmallVec;
 
 use super::error::ApiError;
 use crate::edge::{BodyLimiter, BodyPermit, UNCOUNTED_BYTES};
@@ -67,11 +68,14 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: fmt::Display,
 {
-    let mut first: Option<Bytes> = None;
+    let mut frames = SmallVec::<Bytes, 2>::new();
     let mut rest = BytesMut::new();
     let mut bytes = 0;
     let mut permit = BodyPermit::default();
     let small_length = content_length.filter(|whole| *whole <= SMALL_VALUE_BYTES);
+    // A small body arrives in one or two frames, and a copy before its end would hold it twice. Any
+    // further frame could pin one more read buffer.
+    let frames_max = if small_length.is_some() { 2 } else { 1 };
 
     while let Some(frame) = body.frame().await {
         let frame = frame
@@ -85,7 +89,7 @@ where
             break;
         }
         if bytes > bytes_max {
-            (first, rest, permit) = (None, BytesMut::new(), BodyPermit::default());
+            (frames, rest, permit) = Default::default();
             continue;
         }
 
@@ -98,16 +102,18 @@ where
         bodies
             .count(&mut permit, charged, body.is_end_stream())
             .await?;
-        if rest.is_empty() && first.is_none() {
-            first = Some(data);
+        if rest.is_empty() && frames.len() < frames_max {
+            frames.push(data);
             continue;
         }
 
-        if let Some(start) = first.take() {
+        if !frames.is_empty() {
             // For a small body, allocate the full `Content-Length` now. For a large body, allocate
             // only what has arrived, because the client may never send the rest.
-            rest.reserve(small_length.unwrap_or(start.len() + data.len()));
-            rest.extend_from_slice(&start);
+            rest.reserve(small_length.unwrap_or(bytes));
+            for frame in frames.drain(..) {
+                rest.extend_from_slice(&frame);
+            }
         }
 
         if let Some(whole) =
@@ -125,10 +131,10 @@ where
         return Err(too_large(content_length.unwrap_or(bytes), bytes_max));
     }
 
-    let whole = if rest.is_empty() {
-        first.unwrap_or_default()
-    } else {
-        rest.freeze()
+    let whole = match &mut frames[..] {
+        [] => rest.freeze(),
+        [only] => std::mem::take(only),
+        both => both.concat().into(),
     };
     Ok((whole, permit.complete(bytes)))
 }
@@ -169,6 +175,19 @@ mod tests {
             Ok(Frame::data(Bytes::from(vec![1; 7 << 10])))
         });
         StreamBody::new(Box::pin(parts.chain(stream::pending())))
+    }
+
+    #[tokio::test]
+    async fn small_body_is_whole_in_any_number_of_frames() {
+        let bodies = BodyLimiter::for_test(30 << 10, 30 << 10);
+        let body = b"0123456789ab";
+        let headers = HeaderMap::from_iter([(CONTENT_LENGTH, body.len().into())]);
+        for frame_bytes in 1..=body.len() {
+            let frames = body.chunks(frame_bytes).map(Bytes::from_static);
+            let frames = frames.map(|data| Ok::<_, std::io::Error>(Frame::data(data)));
+            let reading = read(&bodies, &headers, StreamBody::new(stream::iter(frames)), 99);
+            assert_eq!(reading.await.unwrap().0, &body[..], "{frame_bytes}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,6 +12,8 @@ pub(crate) const OPENAPI: &str = "/api/openapi.json";
 pub(crate) const INTERNAL_PREFIX: &str = "/internal/cache/";
 /// The stream of cluster events.
 pub(crate) const EVENTS: &str = "/admin/events";
+/// The endpoint that declares the missing nodes gone.
+pub(crate) const FORCE: &str = "/admin/cluster/force";
 /// The endpoint that removes a member from the cluster.
 pub(crate) const LEAVE: &str = "/admin/cluster/leave";
 /// The endpoint that skips the repair delay, and waits until the slots are on their owners.

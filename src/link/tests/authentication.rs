@@ -42,11 +42,14 @@ fn pair() -> [LinkConfig; 2] {
 }
 
 fn initiate<'a>(config: &'a LinkConfig, target: impl Into<Target<'a>>) -> (Initiator<'a>, String) {
-    Initiator::new(config, target.into(), Lane::Requests, None)
+    Initiator::new(config, target.into(), Lane::Requests.as_str(), None)
 }
 
 /// Returns the responder's state and its response.
-fn reply(config: &LinkConfig, request: &str) -> Result<(Responder, String), LinkRejection> {
+pub(super) fn reply(
+    config: &LinkConfig,
+    request: &str,
+) -> Result<(Responder, String), LinkRejection> {
     let responder = respond(config, None, true, |name| upgrade::header(request, name))
         .map_err(|rejected| rejected.reason)?;
     let fields: String = responder
@@ -235,7 +238,12 @@ fn handshake_is_bound_to_its_tls_channel() {
         (first, None),
         (None, first),
     ] {
-        let (_, request) = Initiator::new(&ours, theirs.me.address.into(), Lane::Bulk, initiator);
+        let (_, request) = Initiator::new(
+            &ours,
+            theirs.me.address.into(),
+            Lane::Bulk.as_str(),
+            initiator,
+        );
         let responded = respond(&theirs, responder, true, |name| {
             upgrade::header(&request, name)
         });

@@ -6,10 +6,12 @@
 
 use std::io::{self, ErrorKind};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::link::Packet;
-use crate::replication::restart::Header;
+use crate::replication::{format1, views};
+use crate::replication_driver::Format;
 use crate::runtime::Disk;
 use crate::security::{FileCipher, KeyId, Keyring};
 use crate::types::{Moment, UnixMs, UptimeMs};
@@ -19,7 +21,7 @@ pub(super) const NAME: &str = "replicas";
 const MAGIC: &[u8] = b"shoal\0";
 /// The version of the format, which includes the encoding of all that a packet contains. Every later
 /// release must read each released one; see `tests/formats`.
-const FORMAT: u8 = 1;
+pub(super) const FORMAT: u8 = 2;
 /// Stands for the ID of the secret in a cluster that has none.
 const NO_SECRET: KeyId = KeyId([0; 4]);
 const PREAMBLE_BYTES: usize = MAGIC.len() + 1 + size_of::<KeyId>() + size_of::<Salt>();
@@ -30,7 +32,7 @@ pub(super) type Salt = [u8; 32];
 
 /// The first packet.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Summary {
+pub(super) struct Summary<H> {
     pub(super) cluster: String,
     /// The times in all packets are relative to this.
     pub(super) saved_at: UnixMs,
@@ -39,7 +41,36 @@ pub(super) struct Summary {
     /// The budget and the eviction policy of the store.
     pub(super) store_bytes: usize,
     pub(super) policy: String,
-    pub(super) header: Header,
+    pub(super) header: H,
+}
+
+/// The header of either format.
+#[derive(Clone)]
+pub(super) enum Header {
+    First(format1::Header),
+    Current(Box<views::Header>),
+}
+
+impl Header {
+    pub(super) fn format(&self) -> Format {
+        match self {
+            Header::First(_) => Format::First,
+            Header::Current(_) => Format::Current,
+        }
+    }
+}
+
+impl<H> Summary<H> {
+    fn map<T>(self, convert: impl FnOnce(H) -> T) -> Summary<T> {
+        Summary {
+            cluster: self.cluster,
+            saved_at: self.saved_at,
+            slots: self.slots,
+            store_bytes: self.store_bytes,
+            policy: self.policy,
+            header: convert(self.header),
+        }
+    }
 }
 
 /// Why a file, or the rest of it, cannot be read.
@@ -49,7 +80,7 @@ pub(super) enum ReadError {
     Disk(#[from] io::Error),
     #[error("the file is truncated or damaged")]
     Damaged,
-    #[error("the file has format {0}, but this release reads only format {FORMAT}")]
+    #[error("the file has format {0}, but this release reads only formats 1 to {FORMAT}")]
     Format(u8),
     #[error("the file was saved with another cluster secret")]
     Secret,
@@ -73,12 +104,12 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Writer<'a> {
-    /// Replaces the file, and syncs the summary. That alone vouches for the replicas of others.
+    /// Replaces the file, and syncs the summary. That alone lets an heir vote.
     pub(super) async fn create(
         disk: &'a dyn Disk,
         keyring: Option<&Keyring>,
         salt: Salt,
-        summary: &Summary,
+        summary: &Summary<views::Header>,
     ) -> io::Result<Writer<'a>> {
         let keys = keyring.map(Keyring::first);
         let secret = keys.map_or(NO_SECRET, |keys| keys.id);
@@ -125,27 +156,39 @@ impl<'a> Reader<'a> {
         disk: &'a dyn Disk,
         keyring: Option<&Keyring>,
         cluster: &str,
-    ) -> Result<Option<(Reader<'a>, Summary)>, ReadError> {
+    ) -> Result<Option<(Reader<'a>, Summary<Header>)>, ReadError> {
         let preamble = match disk.read(NAME, 0, PREAMBLE_BYTES).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             read => read?,
         };
+        let (cipher, format) = cipher_for(&preamble, keyring)?;
         let mut reader = Reader {
             disk,
-            cipher: cipher_for(&preamble, keyring)?,
+            cipher,
             bytes: PREAMBLE_BYTES as u64,
         };
 
-        let packet = reader.next(Moment::EARLIEST).await?;
+        let summary = match format {
+            FORMAT => reader.summary(cluster).await?.map(Header::Current),
+            _ => reader.summary(cluster).await?.map(Header::First),
+        };
+        Ok(Some((reader, summary)))
+    }
+
+    async fn summary<H: DeserializeOwned>(
+        &mut self,
+        cluster: &str,
+    ) -> Result<Summary<H>, ReadError> {
+        let packet = self.next(Moment::EARLIEST).await?;
         let summary = packet
-            .decode::<Summary>()
+            .decode::<Summary<H>>()
             .ok()
             .and_then(|mut all| all.pop());
         let summary = summary.ok_or(ReadError::Damaged)?;
         if summary.cluster != cluster {
             return Err(ReadError::Cluster(summary.cluster));
         }
-        Ok(Some((reader, summary)))
+        Ok(summary)
     }
 
     /// Reads the next packet, whose times count from `saved_at`.
@@ -166,11 +209,11 @@ impl<'a> Reader<'a> {
 }
 
 /// A node that has a secret accepts no file without one, because anyone could have written it.
-fn cipher_for(preamble: &[u8], keyring: Option<&Keyring>) -> Result<FileCipher, ReadError> {
+fn cipher_for(preamble: &[u8], keyring: Option<&Keyring>) -> Result<(FileCipher, u8), ReadError> {
     let Some(&[format, a, b, c, d, ..]) = preamble.strip_prefix(MAGIC) else {
         return Err(ReadError::Damaged);
     };
-    if format != FORMAT {
+    if !(1..=FORMAT).contains(&format) {
         return Err(ReadError::Format(format));
     }
 
@@ -180,5 +223,5 @@ fn cipher_for(preamble: &[u8], keyring: Option<&Keyring>) -> Result<FileCipher, 
         None if secret == NO_SECRET => None,
         None => return Err(ReadError::Secret),
     };
-    Ok(FileCipher::new(keys, preamble))
+    Ok((FileCipher::new(keys, preamble), format))
 }

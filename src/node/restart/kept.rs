@@ -28,8 +28,18 @@ impl KeptFiles {
 
     /// Renames the saved file, if there is one, and returns its new name.
     pub(super) async fn keep(&self, disk: &dyn Disk, now: UnixMs) -> io::Result<Option<String>> {
+        self.keep_file(disk, file::NAME, now).await
+    }
+
+    /// The same for a file with another name.
+    pub(super) async fn keep_file(
+        &self,
+        disk: &dyn Disk,
+        file: &str,
+        now: UnixMs,
+    ) -> io::Result<Option<String>> {
         let taken = within_timeout(disk.list()).await?;
-        if !taken.iter().any(|name| name == file::NAME) {
+        if !taken.iter().any(|name| name == file) {
             return Ok(None);
         }
 
@@ -37,7 +47,7 @@ impl KeptFiles {
             .map(|ms| format!("{PREFIX}{ms}"))
             .find(|name| !taken.contains(name))
             .expect("a name should be free");
-        within_timeout(disk.rename(file::NAME, &name)).await?;
+        within_timeout(disk.rename(file, &name)).await?;
         warn!(file = name, "saved file kept under another name");
         Ok(Some(name))
     }

@@ -7,68 +7,60 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use tracing::{info, warn};
 
-use super::file::ReadError;
-use crate::replication::restart::Rejection;
-use crate::replication_driver::Restored;
 use crate::telemetry::Metrics;
 use crate::types::UptimeMs;
 
-const RUNNING_CLUSTER: &str = "running_cluster";
+/// Why a saved slot is not restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Reason {
+    /// Some nodes have not returned with their files of format 1.
+    MissingFiles,
+    /// Its keys that may not be evicted do not fit.
+    NoMemory,
+    /// Those files show that it may have changed.
+    OtherEpoch,
+    /// It continues from the replica of a node that has been running.
+    RunningCluster,
+    /// The file ends before it.
+    Unread,
+}
 
 /// The result of a start with a file, in the format of the admin API.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     restored_slots: usize,
     /// The number of other slots for each reason that has any.
-    discarded_slots: BTreeMap<&'static str, usize>,
+    discarded_slots: BTreeMap<Reason, usize>,
     /// Why the file was not read to its end.
-    error: Option<String>,
+    pub(super) error: Option<String>,
     /// The new name of the file, if it was kept.
     pub(super) kept_as: Option<String>,
     age_ms: u64,
     #[serde(skip)]
-    at: UptimeMs,
+    pub(super) at: UptimeMs,
 }
 
 impl Report {
-    /// Describes a file of `slots` slots. A node that `is_late` has joined a running cluster, and
-    /// may have stopped loading for that.
-    pub(super) fn new(
-        restored: &Restored,
-        slots: usize,
-        is_late: bool,
-        error: Option<ReadError>,
-        at: UptimeMs,
-    ) -> Report {
-        let loaded = restored.restored + restored.skipped + restored.rejected.len();
-        let unread = if is_late { RUNNING_CLUSTER } else { "unread" };
-        let mut discarded_slots = BTreeMap::from([
-            (unread, slots.saturating_sub(loaded)),
-            ("no_memory", restored.skipped),
-        ]);
-        for rejection in &restored.rejected {
-            let reason = match rejection {
-                Rejection::RunningCluster => RUNNING_CLUSTER,
-                Rejection::MissingFiles => "missing_files",
-                Rejection::OtherEpoch => "other_epoch",
-            };
-            *discarded_slots.entry(reason).or_default() += 1;
-        }
-        discarded_slots.retain(|_, slots| *slots > 0);
-
+    /// Describes a file of that many `slots`, all of which are restored.
+    pub(super) fn new(slots: usize) -> Report {
         Report {
-            restored_slots: restored.restored,
-            discarded_slots,
-            error: error.map(|error| error.to_string()),
-            kept_as: None,
-            age_ms: 0,
-            at,
+            restored_slots: slots,
+            ..Report::default()
         }
     }
 
-    /// Describes a file that has no usable summary.
-    pub(super) fn unreadable(error: ReadError, at: UptimeMs) -> Report {
-        Report::new(&Restored::default(), 0, false, Some(error), at)
+    /// Counts some of the restored slots as discarded.
+    pub(super) fn discard(&mut self, slots: usize, reason: Reason) {
+        let slots = slots.min(self.restored_slots);
+        if slots > 0 {
+            self.restored_slots -= slots;
+            *self.discarded_slots.entry(reason).or_default() += slots;
+        }
+    }
+
+    pub(super) fn has(&self, reason: Reason) -> bool {
+        self.discarded_slots.contains_key(&reason)
     }
 
     pub(super) fn as_of(&self, now: UptimeMs) -> Report {
@@ -85,13 +77,26 @@ impl Report {
             info!(slots = self.restored_slots, "saved replicas restored");
         }
 
-        for (&reason, &slots) in &self.discarded_slots {
+        for (&cause, &slots) in &self.discarded_slots {
+            let reason = cause.as_str();
             metrics.set_saved_slots(reason, slots);
-            if reason == RUNNING_CLUSTER {
+            if cause == Reason::RunningCluster {
                 info!(reason, slots, "saved replicas discarded");
             } else {
                 warn!(reason, slots, "saved replicas discarded");
             }
+        }
+    }
+}
+
+impl Reason {
+    fn as_str(self) -> &'static str {
+        match self {
+            Reason::MissingFiles => "missing_files",
+            Reason::NoMemory => "no_memory",
+            Reason::OtherEpoch => "other_epoch",
+            Reason::RunningCluster => "running_cluster",
+            Reason::Unread => "unread",
         }
     }
 }

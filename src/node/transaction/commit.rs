@@ -76,7 +76,7 @@ impl Proposal {
             .is_some()
             .then(|| replicas.numbers().reserve(CommitId::NUMBERS));
         let home = self.choose_home(replicas);
-        // This node's row can be older than a merge, and the home would then abort every attempt.
+        // This node's row can be older than a restart of the slot, and the home would then abort every attempt.
         let locked_in = self.locks.locking.token(home).map(Token::epoch);
         let id = CommitId {
             id: self.locks.open.id,
@@ -255,7 +255,7 @@ impl Committer {
                     let is_stopped = matches!(retry, Retry::NotServing(_));
                     result = Err(router.learn(slot, retry));
                     if is_stopped && router.row(slot) == known && !is_injected("late-abort") {
-                        self.commit.record_election(step);
+                        self.commit.record_failover(step);
                     }
                     continue;
                 }
@@ -331,10 +331,6 @@ impl Routed for Committer {
         };
 
         match result {
-            Err(failure) if failure.may_be_applied() => {
-                self.commit.record_silence();
-                Err(failure)
-            }
             // A slot may refuse to prepare, but it must take every other step.
             Err(Failure::Permanent(error)) if self.step != Step::Prepare => Err(Failure::Link {
                 reason: error.to_string(),

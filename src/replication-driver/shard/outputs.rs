@@ -7,16 +7,15 @@ use std::sync::atomic::Ordering::Relaxed;
 use shoal_link::Lane;
 use shoal_replication::local::Command;
 use shoal_replication::logs::{self, Body, Change, Input, Output, RequestId};
-use shoal_replication::{Instance, Purge, control};
+use shoal_replication::{Epoch, Instance, Loss, views};
 use shoal_store::{DropReason, Dropped, Sweep};
 use shoal_types::{Entry, Events, Key, Slot, Value, is_injected};
 use smallvec::SmallVec;
 
 use super::{LockedShard, State};
-use crate::context::Context;
 use crate::outcome::{Outcome, Refusal};
 use crate::pacing::Step;
-use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim, key_hash};
+use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, Victim};
 use crate::pieces::{PIECE_BYTES, Piece};
 use crate::restart::SavedReplica;
 use crate::transfer::{self, Fetch};
@@ -53,21 +52,17 @@ impl LockedShard<'_> {
         };
         self.state.answers.shrink_to(spare);
 
-        let Context {
-            view,
-            config,
-            routes,
-            ..
-        } = &*self.shards.context;
+        let context = &*self.shards.context;
         let State { prefixes, logs, .. } = &mut *self.state;
-        prefixes
-            .retain(|key| logs.has_replica(key.slot()) && !routes.read().is_serving(key.slot()));
+        prefixes.retain(|key| {
+            logs.has_replica(key.slot()) && !context.routes.read().is_serving(key.slot())
+        });
         self.store.set_partial(prefixes.memory_bytes());
 
         for slot in mem::take(&mut self.state.released).iter() {
             match (
                 self.state.logs.has_replica(slot),
-                view.load().owners(slot).contains(&config.me),
+                context.with_owners(slot, |owners| owners.contains(&context.config.me)),
             ) {
                 (true, _) => {}
                 (false, true) if !self.shards.memory.is_tight() => {
@@ -104,12 +99,13 @@ impl LockedShard<'_> {
         })
     }
 
-    /// Makes the loaded entries of a slot a replica.
-    pub(crate) fn restore(&mut self, saved: SavedReplica) {
+    /// Makes the loaded entries of a slot the stopped replica of an heir, and returns its epoch.
+    pub(crate) fn inherit(&mut self, saved: SavedReplica) -> Epoch {
         self.observe(saved.version_time);
         let State { logs, outputs, .. } = &mut *self.state;
-        logs.restore(saved.slot, saved.state, outputs);
+        let epoch = logs.inherit(saved.slot, saved.state, outputs);
         self.settle();
+        epoch
     }
 
     /// Sends the chunk that a learner has asked for, and returns the size of its entries.
@@ -193,7 +189,7 @@ impl LockedShard<'_> {
         let is_primary = self.state.logs.is_primary(slot);
         self.store.set_primary(slot, is_primary);
         if is_primary != was_primary {
-            self.shards.context.journal.record_election(slot);
+            self.shards.context.journal.record_failover(slot);
         }
     }
 
@@ -300,7 +296,7 @@ impl LockedShard<'_> {
                         .send(to, lane, &DataMessage::Protocol(message));
                 }
             }
-            Output::Event(slot, event) => context.tell(control::Input::Event(slot, event)),
+            Output::Event(slot, event) => context.tell(views::Input::Event(slot, event)),
             Output::Apply(slot, record) => {
                 self.apply(slot, &record);
                 if is_injected("change-before-commit") {
@@ -446,28 +442,24 @@ impl LockedShard<'_> {
                 self.store.flush(slot, scopes, *version);
             }
             Change::Remove(victim) => self.store.evict(&victim.key, self.now),
-            Change::Purge(_) if is_injected("merge-keeps-keys") => {}
-            Change::Purge(purge) => self.purge(slot, purge),
+            Change::Restart => {
+                self.store.clear(slot);
+                self.report_loss(slot, Loss::Replicas);
+            }
+            Change::Purge(keys) => {
+                for key in keys {
+                    self.store.remove(key, self.now);
+                }
+                self.report_loss(slot, Loss::Transaction);
+            }
         }
     }
 
-    fn purge(&mut self, slot: Slot, Purge { keys, cause }: &Purge) {
-        if keys.is_all() {
-            self.store.clear(slot);
-        } else {
-            let is_kept = |key: &[u8], position, _| !keys.contains(key, key_hash(position));
-            self.store.retain(transfer::start(slot, 0), None, is_kept);
-        }
-
+    fn report_loss(&self, slot: Slot, cause: Loss) {
         let context = &self.shards.context;
         context.journal.record_loss(slot);
         if !is_injected("silent-loss") {
-            context
-                .losses
-                .lock()
-                .entry(*cause)
-                .or_default()
-                .insert(slot);
+            context.losses.lock().entry(cause).or_default().insert(slot);
             context.has_losses.notify_one();
         }
     }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use shoal_commands::KeyUpdate;
 use shoal_link::{BATCH_BYTES_MAX, Lane};
+use shoal_replication::Instance;
 use shoal_replication::logs::{self, Permit, Request, RequestId};
-use shoal_replication::{Instance, Keys};
 use shoal_runtime::SMALL_VALUE_BYTES;
 use shoal_store::Growth;
 use shoal_types::{Demand, Entry, Key, Kind, Scope, Slot, UptimeMs, Version, splitmix};
@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 use super::{Evaluated, LockedShard, MESSAGES_PER_LOCK, State};
 use crate::context::Context;
 use crate::outcome::{Answer, Outcome, Refusal, Retry};
-use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded, key_hash};
+use crate::payload::{Cache, DataMessage, Effect, Effects, Recorded};
 
 impl LockedShard<'_> {
     /// The time at which the lock was requested, or later. It never decreases.
@@ -171,9 +171,6 @@ impl LockedShard<'_> {
             }
         }
 
-        let keys = writes.iter().map(|write| &write.key).chain(&unchanged);
-        let keys = Keys::Hashes(keys.map(|key| key_hash(key.position())).collect());
-
         // An effect is large, and `collect` would copy it several times.
         let mut effects = SmallVec::with_capacity(writes.len());
         for write in writes.drain(..) {
@@ -188,7 +185,6 @@ impl LockedShard<'_> {
         self.order(
             permit,
             logs::Write {
-                keys,
                 effects,
                 demand,
                 reply: Recorded(result),
@@ -201,12 +197,11 @@ impl LockedShard<'_> {
     pub fn flush(&mut self, request: Request, scopes: Arc<[Scope]>, answer: Answer) {
         match self.admit(request) {
             Ok((permit, version)) => {
-                let effects = Some(Effects::Flush(scopes.clone(), version));
+                let effects = Some(Effects::Flush(scopes, version));
                 let reply = Recorded(Ok(Outcome::Acknowledged));
                 self.order(
                     permit,
                     logs::Write {
-                        keys: Keys::Scopes(scopes),
                         effects,
                         demand: Demand::default(),
                         reply,

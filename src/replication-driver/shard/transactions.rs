@@ -1,7 +1,6 @@
 //! The locks and intents of transactions across slots.
 
 use shoal_commands::{Access, KeyUpdate, Snapshot};
-use shoal_replication::Keys;
 use shoal_replication::logs::{self, Request};
 use shoal_replication::transaction::{
     CommitId, Evidence, Grant, Intent, Mode, Proposed, Step, Token, TransactionId, Verdict,
@@ -12,7 +11,7 @@ use smallvec::SmallVec;
 
 use super::{Claim, LockedShard, State};
 use crate::outcome::{Answer, Outcome, Refusal, Retry};
-use crate::payload::{Cache, Effect, Effects, key_hash};
+use crate::payload::{Cache, Effect, Effects};
 
 /// An intent has a delta only to an entry that lives this much longer, so that the entry outlasts a
 /// failover.
@@ -198,7 +197,6 @@ impl LockedShard<'_> {
         version: Version,
     ) -> Result<Option<Proposed<Cache>>, Refusal> {
         let mut locks = SmallVec::with_capacity(accesses.len());
-        let mut hashes = SmallVec::new();
         let mut writes = SmallVec::<KeyUpdate, 1>::new();
 
         for (
@@ -219,9 +217,6 @@ impl LockedShard<'_> {
                     Mode::Shared
                 },
             ));
-            if is_written {
-                hashes.push(key_hash(key.position()));
-            }
 
             let Some(edit) = edit else { continue };
             let stored = if edit.needs_stored() {
@@ -264,7 +259,6 @@ impl LockedShard<'_> {
         let intent = Intent {
             commit,
             locks,
-            written: Keys::Hashes(hashes),
             added_bytes: held_bytes.max(growth.protected_bytes()),
             effects: (!effects.is_empty()).then_some(Effects::Writes(effects)),
         };

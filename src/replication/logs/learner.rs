@@ -1,4 +1,4 @@
-//! The learner's side of a transfer (rule 8). It asks for one chunk at a time, and repeats its last
+//! The learner's side of a transfer (rule 3). It asks for one chunk at a time, and repeats its last
 //! request.
 //!
 //! Invariant: below the cursor, the learner has the primary's entries as of the learner's position.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use shoal_types::Slot;
 use smallvec::SmallVec;
 
-use super::message::{Change, Output, Payload};
+use super::message::{Output, Payload};
 use crate::timing::LOCK_TICKS;
 use crate::transaction::{Grant, Intent, Mode, Signal, Token, TransactionId};
 use crate::{Condition, Config, Epoch, Instance};
@@ -188,7 +188,7 @@ impl<P: Payload> Locks<P> {
         Grant::Queued(key)
     }
 
-    /// Makes the locks of an intent outlast elections. No other transaction may hold a conflicting
+    /// Makes the locks of an intent outlast failovers. No other transaction may hold a conflicting
     /// one.
     pub(super) fn prepare(&mut self, slot: Slot, intent: Arc<Intent<P>>) {
         let id = intent.commit.id;
@@ -293,8 +293,8 @@ impl<P: Payload> Locks<P> {
         }
     }
 
-    /// Accounts for a flush or a merge, which deletes keys whatever their locks.
-    pub(super) fn override_by(&mut self, slot: Slot, change: &Change<P>) {
+    /// Accounts for a flush, which deletes keys whatever their locks.
+    pub(super) fn override_by(&mut self, slot: Slot, flush: &P::Effects) {
         for (_, holder) in self.holders.range_mut(all_in(slot)) {
             if self.config.has(Condition::FlushRevokes) {
                 self.last_serial += 1;
@@ -304,7 +304,7 @@ impl<P: Payload> Locks<P> {
                 && self.config.has(Condition::FlushTrimsIntents)
                 && let Some(effects) = &mut Arc::make_mut(intent).effects
             {
-                P::trim(effects, change);
+                P::trim(effects, flush);
             }
         }
     }

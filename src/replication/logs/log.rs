@@ -9,7 +9,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::message::{Change, Lane, Payload, Record};
-use crate::{Position, Purge};
+use crate::Position;
 
 /// A larger record travels on the bulk lane.
 const SMALL_RECORD_BYTES_MAX: usize = 64 << 10;
@@ -119,7 +119,7 @@ impl<P: Payload> Log<P> {
 
 fn bytes<P: Payload>(record: &Record<P>) -> usize {
     let change = match &record.change {
-        Change::None | Change::End(..) => 0,
+        Change::None | Change::Restart | Change::End(..) => 0,
         Change::Prepare(intent) => {
             size_of_val(&**intent)
                 + size_of_val(&intent.locks[..])
@@ -127,7 +127,7 @@ fn bytes<P: Payload>(record: &Record<P>) -> usize {
         }
         Change::Effects(effects) => P::effects_bytes(effects),
         Change::Remove(key) => P::key_bytes(key),
-        Change::Purge(_) => size_of::<Purge>(),
+        Change::Purge(keys) => size_of_val(&keys[..]),
     };
     size_of::<Record<P>>()
         + change

@@ -9,10 +9,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_types::{Demand, Slot, wire};
 
-use crate::lineage::Lineage;
 use crate::local::{Command, Event, Notice, Plan};
 use crate::transaction::{CommitId, Intent, Open, Signal, TransactionId, Verdict};
-use crate::{Epoch, History, Instance, Keys, Position, Purge};
+use crate::{Epoch, Instance, Position};
 
 /// The data that the protocol carries without looking into it.
 pub trait Payload: Clone + Debug + Hash {
@@ -33,8 +32,10 @@ pub trait Payload: Clone + Debug + Hash {
 
     /// Returns the keys that `effects` set or delete as a whole. A delta does not count.
     fn replaced_keys(effects: &Self::Effects) -> impl Iterator<Item = Self::Key>;
-    /// Takes out of an intent's `effects` the keys that a flush or a purge deletes.
-    fn trim(effects: &mut Self::Effects, deletion: &Change<Self>);
+    /// Returns whether `effects` delete keys whatever their locks.
+    fn is_flush(effects: &Self::Effects) -> bool;
+    /// Takes out of an intent's `effects` the keys that a `flush` deletes.
+    fn trim(effects: &mut Self::Effects, flush: &Self::Effects);
     /// Returns the reply to a step of a transaction.
     fn reply_of(verdict: Verdict) -> Self::Reply;
     /// Returns the memory that a key takes.
@@ -101,8 +102,8 @@ pub enum Output<P: Payload> {
     /// Every member has a record of [`Output::Apply`], so no read can miss it any more. Only the
     /// primary reports this, before the reply.
     Committed(Slot, Arc<Record<P>>),
-    /// Like [`Output::Committed`], for the records that this node had in flight as the primary. An
-    /// election has continued its log, and has ended.
+    /// Like [`Output::Committed`], for the records that this node had in flight as the primary. The
+    /// next group has continued its log, and is active.
     HandedOver(Slot, Vec<Arc<Record<P>>>),
     /// This node does not know what has become of those records, and never reports them.
     Abandoned(Slot),
@@ -110,7 +111,7 @@ pub enum Output<P: Payload> {
     Reply(Slot, RequestId, P::Reply),
     /// Answer the request that waits for a [barrier](super::Logs::barrier).
     Passed(Slot, RequestId),
-    /// An election has interrupted a request. Its coordinator must send it again, with the same ID.
+    /// A view has interrupted a request. Its coordinator must send it again, with the same ID.
     Retry(Slot, RequestId),
     /// A follower has evicted a key. Answer with [`Input::Remove`] or [`Input::Restore`].
     EvictionRequested(Slot, P::Key),
@@ -147,7 +148,7 @@ pub enum Lane {
 /// Why a request was not accepted. This attempt has changed nothing, but an earlier one may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
-    /// Retry with the later of the two nodes' rows, or once the election has ended.
+    /// Retry with the later of the two nodes' rows, or once the group is active.
     #[error("this node is not the slot's active primary in the request's epoch")]
     NotPrimary,
     /// Retry after the next acknowledgment.
@@ -186,8 +187,6 @@ pub struct Request {
 /// What running a request has produced. The store has not changed yet.
 #[derive(Clone, Debug)]
 pub struct Write<P: Payload> {
-    /// The keys that it could have changed.
-    pub keys: Keys,
     /// What it changes, if anything.
     pub effects: Option<P::Effects>,
     /// The memory that the effects need.
@@ -200,10 +199,9 @@ pub struct Write<P: Payload> {
 #[derive(Clone, Debug, Hash, Serialize, Deserialize)]
 #[serde(bound = "P: Wire")]
 pub struct Completion<P: Payload> {
-    pub(super) id: RequestId,
-    pub(super) watermark: u64,
-    pub(super) keys: Keys,
-    pub(super) reply: P::Reply,
+    pub(crate) id: RequestId,
+    pub(crate) watermark: u64,
+    pub(crate) reply: P::Reply,
 }
 
 /// One element of a slot's log.
@@ -236,12 +234,36 @@ pub enum Change<P: Payload> {
     Effects(P::Effects),
     /// Delete an entry that was evicted or has expired.
     Remove(P::Key),
-    /// Delete the entries of the slot that have these keys, and report the loss.
-    Purge(Box<Purge>),
+    /// Delete all entries of a slot that has lost its replicas, and report that.
+    Restart,
+    /// Delete the keys of a transaction whose decision is lost, and report that.
+    Purge(Vec<P::Name>),
     /// Nothing yet.
     Prepare(Arc<Intent<P>>),
     /// Ends an intent. [`Output::Apply`] has what that does to the store instead.
     End(TransactionId, Verdict),
+}
+
+/// Why a slot has lost keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Loss {
+    /// See [`Change::Restart`].
+    Replicas,
+    /// See [`Change::Purge`].
+    Transaction,
+}
+
+impl Loss {
+    /// Every cause.
+    pub const ALL: [Loss; 2] = [Loss::Replicas, Loss::Transaction];
+
+    /// Returns the cause's name in logs, events and metrics.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Loss::Replicas => "replicas",
+            Loss::Transaction => "transaction",
+        }
+    }
 }
 
 /// Where a transfer continues.
@@ -270,24 +292,25 @@ pub struct Chunk<P: Payload> {
 #[serde(bound = "P: Wire")]
 pub struct Subscription<P: Payload> {
     /// The position after which records follow.
-    pub(super) position: Position,
-    pub(super) results: Vec<Completion<P>>,
-    pub(super) intents: Vec<Arc<Intent<P>>>,
-    pub(super) decisions: Vec<TransactionId>,
+    pub(crate) position: Position,
+    pub(crate) results: Vec<Completion<P>>,
+    pub(crate) intents: Vec<Arc<Intent<P>>>,
+    pub(crate) decisions: Vec<TransactionId>,
 }
 
-/// What a member keeps of a slot across a restart, except for the entries (rule 12).
+/// What a member keeps of a slot across a restart, except for the entries.
 #[derive(Clone, Debug, Hash, Serialize, Deserialize)]
 #[serde(bound = "P: Wire")]
 pub struct Saved<P: Payload> {
-    pub(super) epoch: Epoch,
-    pub(super) lineage: Lineage,
-    pub(super) state: Subscription<P>,
+    pub(crate) epoch: Epoch,
+    pub(crate) whole_since: Epoch,
+    pub(crate) state: Subscription<P>,
 }
 
 impl<P: Payload> Saved<P> {
-    pub(crate) fn history(&self) -> &History {
-        self.lineage.history()
+    /// Returns the last epoch that the replica has started.
+    pub fn epoch(&self) -> Epoch {
+        self.epoch
     }
 }
 
@@ -322,8 +345,7 @@ pub enum Body<P: Payload> {
     Trim(u64),
     /// The follower has evicted a key.
     Evict(P::Key),
-    /// From a proposer: its plan, the position in the receiver's promise, and the records after
-    /// that.
+    /// From the holder with the longest log: the plan, a position, and the records after that.
     Start(Arc<Plan>, Position, Vec<Arc<Record<P>>>),
     /// A learner begins the transfer with this ID.
     Subscribe(u64),

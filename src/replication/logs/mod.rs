@@ -1,9 +1,4 @@
-//! The data plane of one shard of the store: the logs of its slots, their results, locks and
-//! transfers.
-//!
-//! This file admits requests, and passes each input to the replica of its slot. Invariant: the
-//! entries of a replica change only by the outputs of this machine, or by an eviction that it is
-//! told about.
+#![doc = include_str!("README.md")]
 
 mod decisions;
 mod learner;
@@ -25,14 +20,13 @@ use shoal_types::{Slot, UptimeMs, prefetch};
 use self::decisions::Decisions;
 use self::locks::Locks;
 pub use self::message::{
-    Body, Change, Chunk, Completion, Cursor, Input, Lane, Message, Output, Payload, Record,
+    Body, Change, Chunk, Completion, Cursor, Input, Lane, Loss, Message, Output, Payload, Record,
     Refusal, Request, RequestId, Saved, Subscription, Wire, Write,
 };
 use self::replica::Replica;
 use self::results::Results;
 use self::shared::{Progress, SharedState, Turn};
-use crate::local::{Command, Event, Notice};
-use crate::write_set::SharedScopes;
+use crate::local::{Command, Event, Notice, Origin};
 use crate::{Condition, Config, Epoch, Instance, Routes};
 
 /// The data plane of one shard of the store. It runs under that shard's lock, on any thread.
@@ -76,7 +70,6 @@ impl<P: Payload> Logs<P> {
                 results: Results::new(),
                 locks: Locks::new(config),
                 decisions: Decisions::default(),
-                scopes: SharedScopes::default(),
                 backlog_bytes: 0,
                 last_transfer: 0,
                 progress: Progress::default(),
@@ -88,8 +81,8 @@ impl<P: Payload> Logs<P> {
         }
     }
 
-    /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1,
-    /// 2 and 9). If not, another member may be able to answer, unless a transaction
+    /// Returns whether the store's answer for `key`, a hit or a miss, may go to a client (rules 1
+    /// and 4). If not, another member may be able to answer, unless a transaction
     /// [blocks](Logs::blocks_read) the key.
     pub fn can_read(&self, now: UptimeMs, routes: &Routes, slot: Slot, key: &P::Name) -> bool {
         let config = &self.shared.config;
@@ -151,7 +144,7 @@ impl<P: Payload> Logs<P> {
         Ok(Permit(request))
     }
 
-    /// Orders a write (rules 1 and 3). [`Output::Reply`] or [`Output::Retry`] follows, now or in a
+    /// Orders a write (rules 1 and 2). [`Output::Reply`] or [`Output::Retry`] follows, now or in a
     /// later step. If the request is already in the log, `write` is discarded, and the reply is the
     /// recorded one.
     ///
@@ -184,7 +177,6 @@ impl<P: Payload> Logs<P> {
             Completion {
                 id,
                 watermark,
-                keys: write.keys,
                 reply: write.reply,
             },
             outputs,
@@ -193,7 +185,7 @@ impl<P: Payload> Logs<P> {
     }
 
     /// Waits until every member has the slot's state as of now, so that no failover can bring back
-    /// a key that a scan has not seen (rule 9). [`Output::Passed`] or [`Output::Retry`] follows,
+    /// a key that a scan has not seen (rule 4). [`Output::Passed`] or [`Output::Retry`] follows,
     /// now or in a later step.
     ///
     /// # Errors
@@ -260,7 +252,7 @@ impl<P: Payload> Logs<P> {
         }
     }
 
-    /// Gives up a slot, and returns what a member must save beside its entries (rule 12). The
+    /// Gives up a slot, and returns what a member must save beside its entries. The
     /// replica is gone, so it acknowledges no write that this lacks.
     pub fn save(&mut self, slot: Slot, outputs: &mut Vec<Output<P>>) -> Option<Saved<P>> {
         let saved = self.replica(slot)?.save(slot, &self.shared);
@@ -268,12 +260,12 @@ impl<P: Payload> Logs<P> {
         saved
     }
 
-    /// Makes the entries of a slot a replica again, once [`Restore`](crate::restart::Restore) has
-    /// checked it. `Control` must get the [`Event::Restored`] before any tick or message.
-    pub fn restore(&mut self, slot: Slot, saved: Saved<P>, outputs: &mut Vec<Output<P>>) {
-        self.create(slot, saved.epoch, outputs, |turn| {
-            Replica::restored(turn, saved)
-        });
+    /// Makes the entries of a slot the stopped replica of an heir, and returns its epoch; see
+    /// [`Control::inherit`](crate::views::Control::inherit).
+    pub fn inherit(&mut self, slot: Slot, saved: Saved<P>, outputs: &mut Vec<Output<P>>) -> Epoch {
+        let epoch = saved.epoch;
+        self.create(slot, epoch, outputs, |turn| Replica::inherited(turn, saved));
+        epoch
     }
 
     /// Starts to load a slot's state into the CPU's cache.
@@ -404,11 +396,11 @@ impl<P: Payload> Logs<P> {
         let own = self.replica(slot).map(|replica| replica.row().epoch);
         match body {
             Body::Start(plan, ..) if own.is_none() => {
-                outputs.push(Output::Event(slot, Event::NotStarted(plan)));
+                outputs.push(Output::Event(slot, Event::NotStarted(plan.row.epoch)));
             }
             Body::Start(plan, after, records) => {
                 self.with_replica(slot, outputs, |replica, turn| {
-                    replica.start(turn, plan, after, &records);
+                    replica.start(turn, &plan, after, &records);
                 });
             }
             Body::Append(..) | Body::Probe(_) if own.is_none() => {
@@ -432,16 +424,14 @@ impl<P: Payload> Logs<P> {
     fn obey(&mut self, slot: Slot, command: Command, outputs: &mut Vec<Output<P>>) {
         let replica = self.replica(slot);
         match command {
-            Command::Fence(epoch, proposer) => {
-                if let Some(proposer) = proposer {
-                    let summary = replica.and_then(Replica::summary).map(Arc::new);
-                    outputs.push(Output::Event(slot, Event::Fenced(epoch, proposer, summary)));
-                }
+            Command::Fence(epoch) => {
+                let summary = replica.and_then(Replica::summary).map(Arc::new);
+                outputs.push(Output::Event(slot, Event::Fenced(epoch, summary)));
                 self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
             }
-            Command::Start(plan, ..) if plan.position.is_none() => {
+            Command::Start(plan, ..) if !matches!(plan.origin, Origin::Log(_)) => {
                 self.create(slot, plan.row.epoch, outputs, |turn| {
-                    Replica::founder(turn, plan)
+                    Replica::founder(turn, &plan)
                 });
             }
             Command::Start(plan, to, after) => {
@@ -453,7 +443,7 @@ impl<P: Payload> Logs<P> {
             Command::Retire(epoch)
                 if replica.is_some_and(|replica| replica.row().epoch < epoch) =>
             {
-                self.with_replica(slot, outputs, |replica, turn| replica.retire(turn, epoch));
+                self.with_replica(slot, outputs, |replica, turn| replica.fence(turn, epoch));
                 self.remove(slot, outputs);
             }
             Command::Learn(row) if replica.is_none() => {

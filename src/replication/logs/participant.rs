@@ -12,11 +12,7 @@ use super::{Change, Completion, Logs, Output, Payload, Permit, Refusal, Request}
 use crate::transaction::{
     CommitId, Evidence, Grant, Mode, Proposed, Step, Token, TransactionId, Verdict,
 };
-use crate::{Condition, Keys, Routes};
-
-/// Stands in the write set for a decision that changes no key of its home, so that a merge notices
-/// its loss.
-const DECISION_HASH: u16 = u16::MAX;
+use crate::{Condition, Routes};
 
 impl<P: Payload> Logs<P> {
     /// Returns whether a write within one slot must not use `key` now (rule 1). It can wait with
@@ -122,7 +118,7 @@ impl<P: Payload> Logs<P> {
             && (is_free || !shared.config.has(Condition::PrepareLocks))
             && !may_have_ended
         {
-            let completion = completion(&request, intent.written.clone(), Verdict::Prepared);
+            let completion = completion(&request, Verdict::Prepared);
             self.append(
                 request.slot,
                 Change::Prepare(Arc::new(intent)),
@@ -133,7 +129,7 @@ impl<P: Payload> Logs<P> {
             self.append(
                 request.slot,
                 Change::None,
-                completion(&request, Keys::none(), Verdict::Aborted),
+                completion(&request, Verdict::Aborted),
                 outputs,
             );
         }
@@ -175,18 +171,10 @@ impl<P: Payload> Logs<P> {
             _ => Verdict::Unknown,
         };
 
-        let keys = match intent {
-            Some(intent) if verdict != Verdict::Aborted && !intent.written.is_empty() => {
-                intent.written.clone()
-            }
-            _ if request.slot == commit.home => Keys::one(DECISION_HASH),
-            _ => Keys::none(),
-        };
-
         self.append(
             request.slot,
             Change::End(commit.id, verdict),
-            completion(&request, keys, verdict),
+            completion(&request, verdict),
             outputs,
         );
         Ok(())
@@ -197,7 +185,7 @@ impl<P: Payload> Logs<P> {
         slot == commit.home
             && self
                 .replica(slot)
-                .is_some_and(|replica| !replica.is_whole_since(commit.since, config))
+                .is_some_and(|replica| replica.whole_since() > commit.since)
             && config.has(Condition::LostDecisionDeletes)
     }
 
@@ -207,11 +195,10 @@ impl<P: Payload> Logs<P> {
     }
 }
 
-fn completion<P: Payload>(request: &Request, keys: Keys, verdict: Verdict) -> Completion<P> {
+fn completion<P: Payload>(request: &Request, verdict: Verdict) -> Completion<P> {
     Completion {
         id: request.id,
         watermark: request.watermark,
-        keys,
         reply: P::reply_of(verdict),
     }
 }

@@ -1,4 +1,4 @@
-//! The primary's side of a slot's log (rules 1 and 8): how far each follower is, and what can be
+//! The primary's side of a slot's log (rules 1 and 3): how far each follower is, and what can be
 //! answered.
 //!
 //! Invariant: the backlog has every record that a follower has not acknowledged.
@@ -146,7 +146,6 @@ impl<P: Payload> Primary<P> {
                 turn.outputs
                     .push(Output::ReadChunk(turn.slot, from, cursor, digest));
             }
-            (Body::Learned, _) => turn.tell(Event::LearnerReady(turn.epoch, from)),
             _ => {}
         }
     }
@@ -168,7 +167,7 @@ impl<P: Payload> Primary<P> {
         }
     }
 
-    /// Probes the followers that are late. Only an election removes a member, but a learner is
+    /// Probes the followers that are late. Only a view removes a member, but a learner is
     /// simply dropped.
     pub(super) fn tick(&mut self, turn: &mut Turn<P>, log: &mut Log<P>) {
         for follower in self

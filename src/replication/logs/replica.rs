@@ -1,10 +1,11 @@
 //! One node's replica of one slot: its role, the records that it applies, and its evictions (rule
-//! 9).
+//! 4).
 //!
 //! Invariant: the entries of a complete replica are the result of its log, except for the keys
 //! pending eviction.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::sync::Arc;
 
 use shoal_types::Slot;
@@ -16,12 +17,9 @@ use super::message::{
 };
 use super::primary::Primary;
 use super::shared::{SharedState, Turn};
-use crate::lineage::{Lineage, Succession};
-use crate::local::{Event, Plan, Summary};
+use crate::local::{Event, Origin, Plan, Summary};
 use crate::transaction::{TransactionId, Verdict};
-use crate::{
-    Condition, Config, Epoch, Instance, Keys, Loss, Position, Purge, Quorum, Row, WriteSet,
-};
+use crate::{Condition, Config, Epoch, Instance, Position, Row};
 
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Replica<P: Payload> {
@@ -33,25 +31,17 @@ pub(super) struct Replica<P: Payload> {
     log: Log<P>,
     /// The sequence number at which the members have started the epoch.
     started_at: u64,
-    /// A learner's has no meaning. `Start` replaces it.
-    lineage: Lineage,
+    /// See [`Plan::whole_since`]. A learner's has no meaning.
+    whole_since: Epoch,
     /// The keys that this node has evicted, but that the primary may still have.
     pending: BTreeSet<P::Key>,
-    /// Boxed, because it is rare.
-    handover: Option<Box<Handover<P>>>,
-}
-
-/// The records that a primary had in flight when it was fenced.
-#[derive(Clone, Debug, Hash)]
-struct Handover<P: Payload> {
-    records: Vec<Arc<Record<P>>>,
-    /// The last epoch that this node has proposed with its own log.
-    proposed: Option<Epoch>,
+    /// The records that this node had in flight as the primary, when it was fenced.
+    handover: Vec<Arc<Record<P>>>,
 }
 
 #[derive(Clone, Debug, Hash)]
 enum Role<P: Payload> {
-    /// Nothing waits for its acknowledgments, so a promise does not have to stop it.
+    /// Nothing waits for its acknowledgments, so a view does not have to stop it.
     Learner(Learner),
     /// Any member that does not order writes.
     Member,
@@ -65,48 +55,22 @@ impl<P: Payload> Replica<P> {
         Replica::new(row, Role::Learner(learner))
     }
 
-    /// Creates the first member of a slot that has no other.
-    pub(super) fn founder(turn: &mut Turn<P>, plan: Arc<Plan>) -> Self {
+    /// Creates a member of a slot that starts empty.
+    pub(super) fn founder(turn: &mut Turn<P>, plan: &Plan) -> Self {
         let mut replica = Replica::new(plan.row.clone(), Role::Member);
-        replica.adopt(turn, &plan);
-        turn.tell(Event::Started(plan));
+        replica.adopt(turn, plan);
         replica
     }
 
-    /// Creates the only member of a new epoch (rule 12). The other members of the saved one may
-    /// have evicted other keys while they loaded, so their logs must not match this one.
-    pub(super) fn restored(turn: &mut Turn<P>, saved: Saved<P>) -> Self {
-        let Saved {
-            mut epoch,
-            mut lineage,
-            mut state,
-        } = saved;
-        let config = turn.shared.config;
-        if config.has(Condition::OwnEpoch) {
-            epoch = epoch.next(config.me);
-            let succession = Succession {
-                epoch,
-                is_strict: Quorum::new(config.quorum).is_strict(),
-                ..Succession::default()
-            };
-            lineage = lineage.succeed(succession, &config);
-            state.position.epoch = epoch;
-        }
-
-        let plan = Arc::new(Plan {
-            proposer: config.me,
-            row: Row {
-                epoch,
-                isr: [config.me].into(),
-            },
-            lineage,
-            position: Some(state.position),
-            purge: None,
-        });
-        let mut replica = Replica::new(plan.row.clone(), Role::Member);
-        replica.subscribe(turn, state);
-        replica.adopt(turn, &plan);
-        turn.tell(Event::Restored(plan));
+    /// Creates a member that has stopped in its saved epoch.
+    pub(super) fn inherited(turn: &mut Turn<P>, saved: Saved<P>) -> Self {
+        let row = Row {
+            epoch: saved.epoch,
+            isr: [turn.shared.config.me].into(),
+        };
+        let mut replica = Replica::new(row, Role::Member);
+        replica.subscribe(turn, saved.state);
+        replica.whole_since = saved.whole_since;
         replica
     }
 
@@ -119,9 +83,9 @@ impl<P: Payload> Replica<P> {
             role,
             log,
             started_at: 0,
-            lineage: Lineage::default(),
+            whole_since: Epoch::default(),
             pending: BTreeSet::new(),
-            handover: None,
+            handover: Vec::new(),
         }
     }
 
@@ -160,8 +124,8 @@ impl<P: Payload> Replica<P> {
         self.row.isr.len() > 2
     }
 
-    pub(super) fn is_whole_since(&self, epoch: Epoch, config: &Config) -> bool {
-        self.lineage.is_whole_since(epoch, config)
+    pub(super) fn whole_since(&self) -> Epoch {
+        self.whole_since
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -272,11 +236,7 @@ impl<P: Payload> Replica<P> {
         if let Role::Primary(primary) = &mut self.role
             && epoch > self.row.epoch
         {
-            let records = primary.step_down(turn.slot, &self.log, turn.outputs);
-            if !records.is_empty() {
-                let proposed = None;
-                self.handover = Some(Box::new(Handover { records, proposed }));
-            }
+            self.handover = primary.step_down(turn.slot, &self.log, turn.outputs);
             turn.shared.locks.clear(
                 turn.slot,
                 turn.shared.config.has(Condition::IntentsSurvive),
@@ -286,22 +246,9 @@ impl<P: Payload> Replica<P> {
         }
     }
 
-    /// Notes that `epoch` was committed without this node.
-    pub(super) fn retire(&mut self, turn: &mut Turn<P>, epoch: Epoch) {
-        self.fence(turn, epoch);
-        if self.handover.as_ref().and_then(|own| own.proposed) == Some(epoch) {
-            self.finish_handover(turn);
-        }
-    }
-
     pub(super) fn summary(&self) -> Option<Summary> {
         self.is_complete().then(|| Summary {
-            row: self.row.clone(),
-            lineage: if self.is_learner() {
-                None
-            } else {
-                Some(self.lineage.clone())
-            },
+            whole_since: self.whole_since,
             position: self.log.position(),
             trimmed: self.log.trimmed(),
             epoch_ends: self.log.epoch_ends(),
@@ -312,7 +259,7 @@ impl<P: Payload> Replica<P> {
     pub(super) fn save(&self, slot: Slot, shared: &SharedState<P>) -> Option<Saved<P>> {
         (!self.is_learner()).then(|| Saved {
             epoch: self.row.epoch,
-            lineage: self.lineage.clone(),
+            whole_since: self.whole_since,
             state: shared.subscription(slot, self.log.position()),
         })
     }
@@ -325,14 +272,17 @@ impl<P: Payload> Replica<P> {
         to: Instance,
         after: Position,
     ) {
-        if let Some(handover) = &mut self.handover {
-            handover.proposed = Some(plan.row.epoch);
-        }
         if to == turn.shared.config.me {
-            return self.start(turn, plan, after, &[]);
+            return self.start(turn, &plan, after, &[]);
         }
-        let last = plan.position.unwrap_or_default().sequence;
-        let records: Vec<_> = self.log.between(after.sequence, last).cloned().collect();
+        let Origin::Log(last) = plan.origin else {
+            return;
+        };
+        let records: Vec<_> = self
+            .log
+            .between(after.sequence, last.sequence)
+            .cloned()
+            .collect();
         let lane = if records.is_empty() {
             Lane::Small
         } else {
@@ -342,18 +292,18 @@ impl<P: Payload> Replica<P> {
         turn.send_on(lane, to, Body::Start(plan, after, records));
     }
 
-    /// Catches up with the proposer's log, and becomes a member of the plan's ISR.
+    /// Catches up with the longest log, and becomes a member of the plan's ISR.
     pub(super) fn start(
         &mut self,
         turn: &mut Turn<P>,
-        plan: Arc<Plan>,
+        plan: &Plan,
         after: Position,
         records: &[Arc<Record<P>>],
     ) {
         if self.row.epoch == plan.row.epoch {
-            return turn.tell(Event::Started(plan));
+            return turn.tell(Event::Started(plan.row.epoch));
         }
-        // A learner may have moved on since its promise.
+        // A learner may have moved on since its report.
         let mut positions = [after]
             .into_iter()
             .chain(records.iter().map(|record| record.position));
@@ -362,15 +312,17 @@ impl<P: Payload> Replica<P> {
                 for record in &records[applied..] {
                     self.apply(turn, record.clone());
                 }
-                self.adopt(turn, &plan);
-                turn.tell(Event::Started(plan));
+                self.adopt(turn, plan);
             }
-            _ => turn.tell(Event::NotStarted(plan)),
+            _ => turn.tell(Event::NotStarted(plan.row.epoch)),
         }
     }
 
     pub(super) fn activate(&mut self, turn: &mut Turn<P>) {
-        self.finish_handover(turn);
+        if !self.handover.is_empty() {
+            let records = mem::take(&mut self.handover);
+            turn.outputs.push(Output::HandedOver(turn.slot, records));
+        }
         self.trim(turn, self.started_at);
         if self.primary == turn.shared.config.me {
             self.role = Role::Primary(Primary::new(&self.row, self.started_at));
@@ -382,7 +334,7 @@ impl<P: Payload> Replica<P> {
 
     /// Frees everything that counts against the shard's bound.
     pub(super) fn clear(&mut self, turn: &mut Turn<P>) {
-        if self.handover.take().is_some() {
+        if !mem::take(&mut self.handover).is_empty() {
             turn.outputs.push(Output::Abandoned(turn.slot));
         }
         self.trim(turn, u64::MAX);
@@ -391,13 +343,6 @@ impl<P: Payload> Replica<P> {
         turn.shared.results.remove_slot(turn.slot);
         turn.shared.locks.clear(turn.slot, false, turn.outputs);
         turn.shared.decisions.remove_slot(turn.slot);
-    }
-
-    fn finish_handover(&mut self, turn: &mut Turn<P>) {
-        if let Some(handover) = self.handover.take() {
-            turn.outputs
-                .push(Output::HandedOver(turn.slot, handover.records));
-        }
     }
 
     /// Replaces all but the entries with what the primary has, or what was saved.
@@ -425,12 +370,12 @@ impl<P: Payload> Replica<P> {
         self.row = plan.row.clone();
         self.primary = plan.row.primary();
         self.role = Role::Member;
-        self.lineage = plan.lineage.clone();
-        self.lineage.share_scopes(&mut turn.shared.scopes);
-        if let Some(purge) = plan.purge.clone() {
-            self.apply(turn, self.next_record(Change::Purge(purge), None));
+        self.whole_since = plan.whole_since;
+        if let Origin::Lost = plan.origin {
+            self.apply(turn, self.next_record(Change::Restart, None));
         }
         self.started_at = self.log.end();
+        turn.tell(Event::Started(plan.row.epoch));
     }
 
     fn next_record(&self, change: Change<P>, completion: Option<Completion<P>>) -> Arc<Record<P>> {
@@ -449,14 +394,6 @@ impl<P: Payload> Replica<P> {
     fn apply(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) -> Option<Arc<Record<P>>> {
         if let Some(completion) = &record.completion {
             turn.shared.results.insert(turn.slot, completion);
-            if !matches!(record.change, Change::None)
-                || turn.shared.config.has(Condition::NoOpCounts)
-            {
-                self.lineage.record(&completion.keys, &turn.shared.config);
-            }
-            if let Keys::Scopes(_) = completion.keys {
-                self.lineage.share_scopes(&mut turn.shared.scopes);
-            }
         }
 
         turn.shared.backlog_bytes += self.log.push(record.clone());
@@ -477,19 +414,11 @@ impl<P: Payload> Replica<P> {
     }
 
     fn change_store(&mut self, turn: &mut Turn<P>, record: Arc<Record<P>>) {
-        if let (Change::Purge(_), _)
-        | (
-            Change::Effects(_),
-            Some(Completion {
-                keys: Keys::Scopes(_),
-                ..
-            }),
-        ) = (&record.change, &record.completion)
-        {
-            turn.shared.locks.override_by(turn.slot, &record.change);
-        }
         match &record.change {
             Change::Remove(key) => self.resolve(turn, key),
+            Change::Effects(effects) if P::is_flush(effects) => {
+                turn.shared.locks.override_by(turn.slot, effects);
+            }
             Change::Effects(effects) if !self.pending.is_empty() => {
                 for key in P::replaced_keys(effects) {
                     self.resolve(turn, &key);
@@ -534,7 +463,7 @@ impl<P: Payload> Replica<P> {
         match &self.role {
             Role::Learner(learner) => learner.is_subscribed(),
             _ if self.primary == config.me => false,
-            _ => self.promised == self.row.epoch || !config.has(Condition::PromiseFences),
+            _ => self.promised == self.row.epoch || !config.has(Condition::ReportIsFinal),
         }
     }
 
@@ -554,11 +483,8 @@ fn end_intent<P: Payload>(turn: &mut Turn<P>, id: TransactionId, verdict: Verdic
                 .effects
                 .map_or(Change::None, Change::Effects)
         }
-        (Some(intent), Verdict::Unknown) if !intent.written.is_empty() => {
-            let mut keys = WriteSet::default();
-            keys.add_keys(&intent.written);
-            let cause = Loss::Transaction;
-            Change::Purge(Box::new(Purge { keys, cause }))
+        (Some(intent), Verdict::Unknown) if intent.written().next().is_some() => {
+            Change::Purge(intent.written().cloned().collect())
         }
         _ => Change::None,
     }

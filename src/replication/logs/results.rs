@@ -1,4 +1,4 @@
-//! Rule 3: the results of writes that may still be retried. Source: Lee et al. 2015, "Implementing
+//! Rule 2: the results of writes that may still be retried. Source: Lee et al. 2015, "Implementing
 //! Linearizability at Large Scale and Low Latency" (RIFL).
 //!
 //! Invariant: a write in the log of a replica has its result here, or its coordinator has finished

@@ -10,7 +10,6 @@ use super::message::{Body, Lane, Message, Output, Payload, Subscription};
 use super::results::Results;
 use crate::local::Event;
 use crate::timing::HEARTBEAT_MS;
-use crate::write_set::SharedScopes;
 use crate::{Config, Epoch, Instance, Position};
 
 #[derive(Clone, Debug, Hash)]
@@ -19,7 +18,6 @@ pub(super) struct SharedState<P: Payload> {
     pub(super) results: Results<P>,
     pub(super) locks: Locks<P>,
     pub(super) decisions: Decisions,
-    pub(super) scopes: SharedScopes,
     /// The memory of all backlogs and keys pending eviction.
     pub(super) backlog_bytes: usize,
     /// The ID of the last transfer that a learner has begun.

@@ -31,8 +31,6 @@ pub struct Commit {
     unanswered: usize,
     step: Step,
     outcome: Verdict,
-    /// Whether a request to commit may have run without an answer.
-    is_in_doubt: bool,
 }
 
 /// A request of a [`Commit`].
@@ -116,7 +114,6 @@ impl Commit {
             unanswered: 0,
             step: first,
             outcome: Verdict::Committed,
-            is_in_doubt: false,
         };
         commit.begin(first, |slot| {
             slot == home || !matches!(first, Step::Decide(_))
@@ -163,11 +160,7 @@ impl Commit {
             }
             (Step::Prepare, _) => self.abort(),
             (Step::Decide(_), decision) => {
-                self.outcome = if decision == Verdict::Aborted && self.is_in_doubt {
-                    Verdict::Unknown
-                } else {
-                    decision
-                };
+                self.outcome = decision;
                 self.begin(Step::End(decision), |slot| slot != home);
             }
             (_, Verdict::Committed) => {}
@@ -177,15 +170,9 @@ impl Commit {
         }
     }
 
-    /// Notes that a request of the current step may have run, although it has no answer.
-    pub fn record_silence(&mut self) {
-        self.is_in_doubt |= self.step == Step::Decide(Verdict::Committed)
-            && self.config.has(Condition::NoRestartInDoubt);
-    }
-
-    /// Notes that a slot has refused `step` because it waits for an election. That revokes its locks,
+    /// Notes that a slot has refused `step` because it waits for a failover. That revokes its locks,
     /// so intents in the other slots would only block their keys until then.
-    pub fn record_election(&mut self, step: Step) {
+    pub fn record_failover(&mut self, step: Step) {
         if step == Step::Prepare {
             self.abort();
         }

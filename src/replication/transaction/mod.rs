@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 pub use self::coordinator::{Commit, Locking, Step};
 use crate::logs::{Request, RequestId, Wire};
-use crate::{Epoch, Instance, Keys, Payload};
+use crate::{Epoch, Instance, Payload};
 
 /// One attempt of a transaction. The order is the priority: the oldest comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -107,8 +107,6 @@ pub struct Intent<P: Payload> {
     pub commit: CommitId,
     /// Its locks. They are exclusive for the keys that it could have changed.
     pub locks: SmallVec<(P::Name, Mode), 1>,
-    /// Those keys.
-    pub written: Keys,
     /// What it changes, if anything.
     pub effects: Option<P::Effects>,
     /// The memory that each replica sets aside for it.
@@ -131,6 +129,14 @@ pub struct Evidence {
     pub token: Option<Token>,
     /// Whether each key has the version that the transaction has read.
     pub has_same_versions: bool,
+}
+
+impl<P: Payload> Intent<P> {
+    /// Returns the keys that the transaction could have changed.
+    pub(crate) fn written(&self) -> impl Iterator<Item = &P::Name> {
+        let locks = self.locks.iter();
+        locks.filter_map(|(key, mode)| (*mode == Mode::Exclusive).then_some(key))
+    }
 }
 
 impl Token {

@@ -114,7 +114,7 @@ pub(super) fn ping(call: &mut Call<'_, '_>) -> Planned {
         (_, Readiness::Stopping) => Err(Error::from_static("LOADING", "shoal is shutting down")),
         (_, Readiness::NoQuorum) => Err(Error::from_static(
             "LOADING",
-            "shoal sees too few nodes (--quorum)",
+            "shoal has no quorum; see /readyz",
         )),
         (2, Readiness::Serving) => reply(Reply::Bulk(call.value(1))),
         (_, Readiness::Serving) => reply(Reply::status("PONG")),

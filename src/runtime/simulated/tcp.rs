@@ -4,6 +4,8 @@
 //! Invariant: refusal is one-way. If host A refuses connections from B, only the connections that B
 //! opened are reset. A can still connect to B.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -14,6 +16,12 @@ use tokio::net;
 use tokio_util::either::Either;
 
 use super::{CURRENT, Process};
+
+thread_local! {
+    /// The simulated connections that the end at the first address resets instead of closing them.
+    /// turmoil always sends a FIN, so the other end looks here.
+    static RESETTING: RefCell<BTreeSet<(SocketAddr, SocketAddr)>> = RefCell::default();
+}
 
 /// A TCP listener. In a simulation, it listens on the current simulated host.
 pub struct TcpListener(Either<net::TcpListener, turmoil::net::TcpListener>);
@@ -113,6 +121,8 @@ impl TcpStream {
             )));
         }
         let half = turmoil::net::TcpStream::connect(address).await?;
+        let addresses = (half.local_addr()?, half.peer_addr()?);
+        RESETTING.with_borrow_mut(|resetting| resetting.remove(&addresses));
         let dialed = Dialed(
             CURRENT
                 .try_with(|process| (process.clone(), address.ip()))
@@ -129,6 +139,41 @@ impl TcpStream {
         } else {
             None
         }
+    }
+
+    /// Returns the local and the remote address. Like a real connection, a simulated one has none once
+    /// its peer has reset it.
+    pub(crate) fn addresses(&self) -> io::Result<(SocketAddr, SocketAddr)> {
+        let (here, there) = match &self.0 {
+            Either::Left(stream) => (stream.local_addr()?, stream.peer_addr()?),
+            Either::Right(stream) => (stream.half.local_addr()?, stream.half.peer_addr()?),
+        };
+        if RESETTING.with_borrow(|resetting| resetting.contains(&(there, here))) {
+            return Err(io::ErrorKind::NotConnected.into());
+        }
+        Ok((here, there))
+    }
+
+    /// `SO_LINGER` for a simulated connection. A process that is killed runs no destructor, so it
+    /// changes nothing.
+    pub(crate) fn simulate_reset_on_close(&self, resets: bool) -> io::Result<()> {
+        let Either::Right(Refusable { half, dialed }) = &self.0 else {
+            return Err(io::ErrorKind::Unsupported.into());
+        };
+        if dialed
+            .0
+            .as_ref()
+            .is_some_and(|(process, _)| process.is_killed())
+        {
+            return Ok(());
+        }
+
+        let addresses = (half.local_addr()?, half.peer_addr()?);
+        RESETTING.with_borrow_mut(|resetting| match resets {
+            true => resetting.insert(addresses),
+            false => resetting.remove(&addresses),
+        });
+        Ok(())
     }
 
     pub(crate) fn as_real_mut(&mut self) -> Option<&mut net::TcpStream> {

@@ -119,7 +119,7 @@ def check(name):
         expected = with_redis(name, log)
         assert expected and not any(map(is_error, expected.values())), f"{name} fails with Redis: {expected}"
         is_queue = name in QUEUES
-        flags = [f"--eviction-policy={policy(name)}", *["--quorum=2"] * is_queue]
+        flags = [f"--eviction-policy={policy(name)}"]
         with Nodes(log, *flags) as nodes, application(name, log) as run_round, ThreadPoolExecutor() as threads:
             rounds, kills = [run_round()], threads.submit(replace_one if is_queue else kill_in_turn, nodes)
             while not kills.done():

@@ -42,6 +42,9 @@ COMMANDS = """get set setex psetex setnx getset getdel getex mget mset msetnx de
     @set @sortedset @list @pubsub @bitmap""".split()
 # What the categories above include, but shoal does not have.
 EXCLUDED = ["sort", "sort_ro", "bitop"]
+# This test hangs unless its first client blocks first, which only a single thread ensures without a wait.
+UNORDERED = "$rd1 brpoplpush blist{t} target1{t} 0\n        $rd2 brpoplpush blist{t} target2{t} 0\n"
+ORDERED = UNORDERED.replace("\n", "; wait_for_blocked_clients_count 1\n", 1)
 
 
 def tcl(*units, skipped=()):
@@ -98,7 +101,7 @@ def fetch():
     """Downloads the suites. The Redis tests come from Debian 12's source package, 7.0.15, which is BSD-licensed."""
     fetch_oracle()
     encodings = (HERE / "encodings.tcl").read_text()
-    done, wanted = WORK / "fetched", " ".join(SOURCES + TOOLS) + encodings
+    done, wanted = WORK / "fetched", " ".join(SOURCES + TOOLS) + encodings + ORDERED
     if done.exists() and done.read_text() == wanted:
         return
     (WORK / "apt/partial").mkdir(parents=True, exist_ok=True)
@@ -117,6 +120,8 @@ def fetch():
         run("tar", "xf", archive)
     with open(next(WORK.glob("redis-7*/tests/support/redis.tcl")), "a") as client:
         client.write(encodings)
+    lists = next(WORK.glob("redis-7*/tests/unit/type/list.tcl"))
+    lists.write_text(lists.read_text().replace(UNORDERED, ORDERED))
     done.write_text(wanted)
 
 

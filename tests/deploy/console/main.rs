@@ -135,10 +135,12 @@ fn console_shows_hits_writes_slow_commands_and_prefixes() {
 fn last_node_is_described_in_the_singular_and_its_loss_not_as_repaired() {
     let mut cluster = Cluster::start(3);
     let page = open(&cluster, 1);
-    page.wait_for("#agreement", "Default mode");
+    page.wait_for("#agreement", "All nodes agree");
+    cluster.stop(2);
+    cluster.stop(3);
     cluster.kill(2);
     cluster.kill(3);
-    page.wait_for("#events", "n1 lost the keys of ");
+    page.wait_for("#events", "% of the keys");
     page.wait_for("#health", "keys were lost");
     page.wait_for("#health", "1 of 3 nodes is healthy; n2 and n3 are dead");
     page.wait_for("#replicas", "Each key has 1 replica instead of 2");

@@ -342,6 +342,23 @@ fn persistent_cluster_keeps_its_keys_through_down() {
 }
 
 #[test]
+fn docker_kill_from_five_nodes_down_to_one_fails_no_request_and_loses_no_key() {
+    let compose = Compose::start(IMAGE, 5);
+    let last = compose.addresses()[2];
+    let containers = compose.containers();
+
+    let mut report = Report::begin(last);
+    for (victim, left) in [1, 5, 2, 4].into_iter().zip([4, 3, 2, 1]) {
+        report.step(&format!("killed down to {left}"), &[last], || {
+            docker(&["kill", &containers[&victim]]);
+            compose.wait_until_healthy(left);
+            compose.addresses()
+        });
+    }
+    report.end();
+}
+
+#[test]
 fn container_faults_cause_no_failed_requests_or_data_loss() {
     let started = Instant::now();
     let compose = Compose::start(IMAGE, NODES);

@@ -72,21 +72,14 @@ fn plain_manifests_match_the_chart() {
 #[test]
 fn values_files_have_the_settings_of_their_uses() {
     let namespace = Namespace::new("uses");
-    for (name, quorum, is_kept) in [
-        ("cache", 0, false),
-        ("sessions", 2, true),
-        ("queues", 2, true),
-    ] {
+    for (name, is_kept) in [("cache", false), ("sessions", true), ("queues", true)] {
         let chart = "deploy/helm/shoal";
         let arguments = format!("shoal {chart} --values {chart}/values-{name}.yaml");
         let rendered = Rendered::new(&namespace, &arguments);
 
         let settings = rendered.get("ConfigMap")["data"].to_string();
         let claims = &rendered.get("StatefulSet")["spec"]["volumeClaimTemplates"];
-        assert!(
-            settings.contains(&format!("quorum = {quorum}")),
-            "{settings}"
-        );
+        assert!(settings.contains("quorum = 2"), "{settings}");
         assert_eq!(settings.contains("noeviction"), is_kept, "{name}");
         assert_eq!(claims.is_array(), is_kept, "{name}");
     }

@@ -7,7 +7,7 @@
 //! An unacknowledged write may take effect at any time. A read is therefore allowed to return that
 //! write's value, and a conditional write to the same key is allowed to fail.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -100,10 +100,8 @@ struct Key {
     /// The value of the latest write sent, whether or not it was acknowledged.
     sent: u32,
     is_being_written: bool,
-    /// Values that were sent but not acknowledged, or were acknowledged only by an isolated node.
+    /// Values that were sent but not acknowledged.
     in_doubt: Vec<u32>,
-    /// Whether an isolated node was asked to write the key.
-    is_written_in_isolation: bool,
 }
 
 impl Key {
@@ -148,25 +146,9 @@ impl Keys {
 
     /// Returns the keys for which `node` returns a stale value or no value.
     pub fn stale_at(&self, node: SocketAddr) -> Vec<usize> {
-        self.wrong_at(node, |_| false)
-    }
-
-    /// Returns the keys that an isolated node was asked to write; see [`Load::isolate`].
-    pub fn written_in_isolation(&self) -> Vec<usize> {
-        let known = self.known.lock();
-        (0..known.len())
-            .filter(|key| known[*key].is_written_in_isolation)
-            .collect()
-    }
-
-    /// Like `stale_at`, but accepts a miss for the keys that `may_miss` selects.
-    pub fn wrong_at(&self, node: SocketAddr, may_miss: impl Fn(usize) -> bool) -> Vec<usize> {
         let known = self.known.lock();
         let numbers: Vec<usize> = (0..known.len()).collect();
         let is_stale = |(key, result): (&usize, Value)| {
-            if result["status"] == 404 && may_miss(*key) {
-                return None;
-            }
             let found = result["value"]
                 .as_str()
                 .and_then(|value| value.parse().ok());
@@ -198,9 +180,6 @@ pub struct Load {
 struct Shared {
     keys: Arc<Keys>,
     nodes: Mutex<Vec<SocketAddr>>,
-    /// The nodes that are partitioned from the rest of the cluster. Later reads are allowed to miss
-    /// writes that these nodes acknowledged.
-    isolated: Mutex<HashSet<SocketAddr>>,
     /// The idle connections to each node. They are reused in FIFO order so that none stays idle
     /// long enough for the node to close it.
     idle: Mutex<HashMap<SocketAddr, VecDeque<Connection>>>,
@@ -221,7 +200,6 @@ impl Load {
         let shared = Arc::new(Shared {
             keys: keys.clone(),
             nodes: Mutex::new(nodes.to_vec()),
-            isolated: Mutex::default(),
             idle: Mutex::default(),
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
             samples: Mutex::default(),
@@ -245,12 +223,6 @@ impl Load {
         *self.shared.nodes.lock() = nodes.to_vec();
         // Discard the idle connections, which may have been closed by a node restart.
         self.shared.idle.lock().clear();
-    }
-
-    /// Marks `nodes` as partitioned from the rest of the cluster. Reads are allowed to miss any
-    /// write that these nodes acknowledge from now on.
-    pub fn isolate(&self, nodes: impl Iterator<Item = SocketAddr>) {
-        self.shared.isolated.lock().extend(nodes);
     }
 
     /// Returns the time since the load started.
@@ -372,18 +344,12 @@ impl Shared {
 
         let key = &mut self.keys.known.lock()[number];
         key.is_being_written = false;
-        let is_isolated = self.isolated.lock().contains(&node);
-        key.is_written_in_isolation |= is_isolated;
 
         let failure = match response {
             Ok(response) if response.status == 204 => {
-                if is_isolated {
-                    key.in_doubt.push(new);
-                } else {
-                    key.acknowledged = new;
-                    key.etag = response.header("etag").unwrap_or_default().to_string();
-                    self.keys.newest.store(number, Ordering::Relaxed);
-                }
+                key.acknowledged = new;
+                key.etag = response.header("etag").unwrap_or_default().to_string();
+                self.keys.newest.store(number, Ordering::Relaxed);
                 let degraded = response.header("shoal-degraded").is_some();
                 return if degraded {
                     Outcome::Degraded

@@ -73,6 +73,8 @@ pub struct NetOptions {
     pub backlog: Option<(usize, usize)>,
     /// Whether to run without a cluster secret.
     pub without_secret: bool,
+    /// The number of further hosts, on which [`Net::add`] can start nodes.
+    pub spare_hosts: usize,
     /// Extra flags for every node.
     pub flags: &'static [&'static str],
 }
@@ -93,21 +95,15 @@ impl Net {
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
         let mut net = Net {
             number,
-            nodes,
+            nodes: nodes + options.spare_hosts,
             dir: TempDir::new(),
             cluster: Cluster::default(),
         };
         net.build();
 
-        let secret = net.dir.write("secret", &secret());
-        let secret = if options.without_secret {
-            &[][..]
-        } else {
-            &["--cluster-secret-file", &*secret]
-        };
-        let flags = [&["--insecure"], secret, options.flags].concat();
-        for node in net.numbers() {
-            net.add(node, &flags, options);
+        net.dir.write("secret", &secret());
+        for node in 1..=nodes {
+            net.add(node, options);
         }
 
         net.cluster
@@ -152,7 +148,8 @@ impl Net {
         }
     }
 
-    fn add(&mut self, number: usize, flags: &[&str], options: NetOptions) {
+    /// Starts the next node. Its seeds are all earlier ones.
+    pub fn add(&mut self, number: usize, options: NetOptions) {
         let namespace = self.namespace(number);
         let mut command = vec!["ip", "netns", "exec", &namespace];
         let clock = (options.clock == Some(number)).then(|| self.clock_variables());
@@ -186,7 +183,13 @@ impl Net {
         };
 
         let id = format!("n{number}");
-        let flags = [flags, join].concat();
+        let secret = self.dir.path("secret").display().to_string();
+        let secret: &[&str] = if options.without_secret {
+            &[]
+        } else {
+            &["--cluster-secret-file", &secret]
+        };
+        let flags = [&["--insecure"], secret, options.flags, join].concat();
         self.cluster.adopt(Node::start_with_command(
             &command,
             &id,

@@ -26,7 +26,7 @@ thread_local! {
 }
 
 /// Gives this test's nodes all slots, because it depends on slot numbers or on the cost of
-/// elections.
+/// starting them.
 pub fn use_all_slots() {
     SLOTS.set(16384);
 }

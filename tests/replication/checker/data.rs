@@ -5,8 +5,8 @@
 
 use shoal_replication::logs::{Change, Chunk, Cursor, Record, Write};
 use shoal_replication::transaction::{CommitId, Intent, Mode, Verdict};
-use shoal_replication::{Epoch, Keys, Loss, Payload, Position};
-use shoal_types::{Demand, Scope, Slot};
+use shoal_replication::{Epoch, Payload, Position};
+use shoal_types::{Demand, Slot};
 
 use crate::set::Set;
 use crate::transaction::op_of;
@@ -76,7 +76,7 @@ impl Op {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Value {
-    /// Absent because of an election.
+    /// Absent because of a loss.
     #[default]
     Lost,
     /// Deleted, evicted or expired.
@@ -133,6 +133,7 @@ pub(crate) struct Effects {
     /// For a transaction, the entry that it has read.
     read: Option<Entry>,
     value: Value,
+    is_flush: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash)]
@@ -157,27 +158,20 @@ impl Payload for Store {
     type Entries = (Entry, bool);
 
     fn replaced_keys(effects: &Effects) -> impl Iterator<Item = u8> {
-        effects.keys.iter().filter(|_| effects.base.is_none())
+        effects
+            .keys
+            .iter()
+            .filter(|_| effects.base.is_none() && !effects.is_flush)
     }
 
-    fn trim(effects: &mut Effects, deletion: &Change<Store>) {
-        match deletion {
-            Change::Purge(purge) => {
-                effects.keys = effects
-                    .keys
-                    .iter()
-                    .filter(|key| !purge.keys.contains(&[*key], (*key).into()))
-                    .collect();
-            }
-            // The transaction still counts among the key's writes.
-            _ => {
-                *effects = Effects {
-                    read: None,
-                    value: Value::Absent,
-                    ..*effects
-                }
-            }
-        }
+    fn is_flush(effects: &Effects) -> bool {
+        effects.is_flush
+    }
+
+    /// The transaction still counts among the key's writes.
+    fn trim(effects: &mut Effects, _: &Effects) {
+        effects.read = None;
+        effects.value = Value::Absent;
     }
 
     fn reply_of(verdict: Verdict) -> Reply {
@@ -229,17 +223,13 @@ impl Store {
         };
 
         Write {
-            keys: match op {
-                Op::Flush(_) => Keys::Scopes([Scope::default()].into()),
-                Op::Clear(key) => Keys::Scopes([Scope::new(&[key])].into()),
-                _ => Keys::one(op.key().into()),
-            },
             effects: new.map(|value| Effects {
                 writer: Some(writer),
                 keys: op.keys(),
                 base,
                 read: None,
                 value,
+                is_flush: matches!(op, Op::Flush(_) | Op::Clear(_)),
             }),
             demand: Demand {
                 bytes: new.is_some_and(|value| value.count() > 0).into(),
@@ -280,13 +270,15 @@ impl Store {
                     entry.value = Value::Absent;
                     entry.expected = Value::Absent;
                 }
-                Change::Purge(purge) if purge.keys.contains(&[key], key.into()) => {
-                    let restarted_in = match purge.cause {
-                        Loss::Replicas => record.position.epoch,
-                        Loss::Merge | Loss::Transaction => entry.restarted_in,
-                    };
+                Change::Restart => {
                     *entry = Entry {
-                        restarted_in,
+                        restarted_in: record.position.epoch,
+                        ..Entry::default()
+                    };
+                }
+                Change::Purge(keys) if keys.contains(&key) => {
+                    *entry = Entry {
+                        restarted_in: entry.restarted_in,
                         ..Entry::default()
                     };
                 }
@@ -330,6 +322,7 @@ impl Store {
             base: None,
             read: None,
             value,
+            is_flush: false,
         })
     }
 
@@ -374,13 +367,13 @@ pub(crate) fn intent(commit: CommitId, key: u8, read: Entry) -> Intent<Store> {
     Intent {
         commit,
         locks: [(key, Mode::Exclusive)].into(),
-        written: Keys::one(key.into()),
         effects: Some(Effects {
             writer: Some(writer),
             keys: Set::of(key),
             base: None,
             read: Some(read),
             value,
+            is_flush: false,
         }),
         added_bytes: 1,
     }

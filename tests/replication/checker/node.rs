@@ -1,133 +1,153 @@
-//! One node: the real machines, a store, and the smallest driver that keeps their contract. It has
-//! no rule.
+//! One node: the real machines, a store, and the smallest driver of its control plane.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use shoal_replication::logs::{self, Permit, Request, RequestId, Write};
-use shoal_replication::restart::{Header, Restore, Roster};
-use shoal_replication::transaction::{Commit, CommitId, Evidence, Proposed, Step, Verdict};
-use shoal_replication::{Config, Control, Instance, Logs, Routes, View, control};
-use shoal_types::{Demand, NodeId, Slot, UptimeMs};
+use shoal_replication::local::Event;
+use shoal_replication::logs::{self, RequestId, Saved};
+use shoal_replication::views::{
+    self, Cause, Control, Header, Input, Output, Settings, Vote, VoteStream,
+};
+use shoal_replication::{Condition, Config, Epoch, Instance, Logs, Routes};
+use shoal_types::{Slot, UptimeMs};
 
-use crate::data::{self, INITIAL, Reply, Store, slot_of};
+use crate::data::{Reply, Store};
 use crate::packet::{Content, Packet};
-use crate::transaction::{Ask, Sender, StepRequest, Tell};
-use crate::world::File;
+use crate::transaction::StepRequest;
+
+/// A machine that is due for more ticks than this in one instant never stops.
+const TICKS_MAX: usize = 100;
 
 #[derive(Clone, Hash)]
 pub(crate) struct Node {
     pub(crate) me: Instance,
-    pub(crate) view: Arc<View>,
     pub(crate) control: Control,
     pub(crate) routes: Routes,
     pub(crate) shards: Vec<Logs<Store>>,
     pub(crate) store: Store,
     /// What each scan that waits for its barrier has seen, oldest first.
-    scans: Vec<(u64, Reply)>,
+    pub(crate) scans: Vec<(u64, Reply)>,
     /// The accepted attempts that have neither a reply nor a retry yet.
-    unanswered: usize,
+    pub(crate) unanswered: usize,
     /// The steps of transactions among those, each with its sender.
-    steps: BTreeMap<(RequestId, Slot), VecDeque<(Instance, StepRequest)>>,
-    pub(crate) roster: Roster,
+    pub(crate) steps: BTreeMap<(RequestId, Slot), VecDeque<(Instance, StepRequest)>>,
     pub(crate) config: Config,
+    pub(crate) lifeline: Lifeline,
 }
 
-/// The clock of a step, and what the step sends. The other buffers only save allocations.
+/// Both ends of a node's lifelines.
+#[derive(Clone, Hash)]
+pub(crate) struct Lifeline {
+    receiver: VoteStream,
+    /// The last vote that has arrived.
+    pub(crate) last: Option<Vote>,
+    /// The last one that the node has made.
+    latest: Option<Vote>,
+}
+
+#[derive(Clone, Hash)]
+pub(crate) struct File {
+    header: Header,
+    pub(crate) replicas: Vec<(Slot, Saved<Store>)>,
+    store: Store,
+    pub(crate) complete_at: UptimeMs,
+}
+
+/// What one control plane gets from another.
+#[derive(Clone, Debug, Hash)]
+pub(crate) enum Message {
+    Protocol(views::Message),
+    /// The end of a lifeline, after this vote.
+    Fin(Vote),
+}
+
+/// The clock of a step, and what the step causes.
 #[derive(Clone, Default)]
 pub(crate) struct Io {
     pub(crate) now: UptimeMs,
     pub(crate) sent: VecDeque<Packet>,
     /// The unanswered polls, each with its sender and its coordinator.
     pub(crate) polls: BTreeSet<(Instance, Instance)>,
-    control: Vec<control::Output>,
-    logs: Vec<logs::Output<Store>>,
+    pub(crate) logs: Vec<logs::Output<Store>>,
+    pub(crate) effects: Vec<Effect>,
+}
+
+/// An output that concerns the node's machine, or the invariants.
+#[derive(Clone)]
+pub(crate) enum Effect {
+    Voted(Vote),
+    Installed(Arc<views::View>),
+    StartOver(Cause),
 }
 
 impl Node {
     pub(crate) fn start(
         io: &mut Io,
-        config: Config,
+        settings: Settings,
         shards: usize,
-        view: Arc<View>,
-        saved: Option<(&Restore, &File)>,
+        file: Option<&File>,
     ) -> Node {
+        let config = settings.config;
         let width = config.slots / shards;
+        let new_shard = |shard| Logs::new(config, shard * width..(shard + 1) * width);
+        let mut shards = Vec::from_iter((0..shards).map(new_shard));
+        let mut store = Store::default();
+
+        let mut outputs = Vec::new();
+        let control = match file {
+            None => Control::new(settings, io.now, &mut outputs),
+            Some(file) => {
+                let saved = file.replicas.iter().map(|(slot, saved)| {
+                    store.load(*slot, &file.store);
+                    let shard = &mut shards[slot.index() / width];
+                    (*slot, shard.inherit(*slot, saved.clone(), &mut Vec::new()))
+                });
+                let inheritance = file.header.clone().open(config.me, config.slots);
+                let inheritance = inheritance.expect("a saved header is well-formed");
+                Control::inherit(
+                    settings,
+                    io.now,
+                    inheritance,
+                    &saved.collect(),
+                    &mut outputs,
+                )
+            }
+        };
+
         let mut node = Node {
             me: config.me,
-            control: Control::new(config, io.now, view.clone(), &mut io.control),
-            view,
+            control,
             routes: Routes::new(config),
-            shards: (0..shards)
-                .map(|shard| Logs::new(config, shard * width..(shard + 1) * width))
-                .collect(),
-            store: Store::default(),
+            shards,
+            store,
             scans: Vec::new(),
             unanswered: 0,
             steps: BTreeMap::new(),
-            roster: Roster::default(),
             config,
+            lifeline: Lifeline {
+                receiver: VoteStream::new(config.slots),
+                last: None,
+                latest: None,
+            },
         };
-        if let Some((restore, file)) = saved {
-            node.restore(io, restore, file);
-        }
-        node.step_control(io, control::Input::Tick);
+        node.carry_out(io, outputs);
         node
     }
 
-    pub(crate) fn save(mut self, node: NodeId, now: UptimeMs) -> File {
+    pub(crate) fn save(mut self) -> Option<File> {
         let mut replicas = Vec::new();
         for slot in Slot::all().take(self.config.slots) {
             let shard = self.shard_of(slot);
             let saved = self.shards[shard].save(slot, &mut Vec::new());
             replicas.extend(saved.map(|saved| (slot, saved)));
         }
-        File {
-            header: Header {
-                roster: self.roster.save(&node, now),
-                node,
-                quorum: self.config.quorum,
-                rows: self.control.into_rows(),
-            },
+        let (header, complete_at) = self.control.save()?;
+        Some(File {
+            header,
             replicas,
             store: self.store,
-        }
-    }
-
-    fn restore(&mut self, io: &mut Io, restore: &Restore, file: &File) {
-        self.roster.inherit(restore, io.now);
-        for (slot, row) in restore.rows() {
-            let input = control::Input::Row(slot, row);
-            self.control.step(io.now, input, &mut io.control);
-        }
-
-        for (slot, saved) in &file.replicas {
-            if restore.check(*slot, saved).is_ok() {
-                self.store.load(*slot, &file.store);
-                let shard = self.shard_of(*slot);
-                self.shards[shard].restore(*slot, saved.clone(), &mut io.logs);
-            }
-        }
-        for output in io.logs.drain(..) {
-            if let logs::Output::Event(slot, event) = output {
-                let input = control::Input::Event(slot, event);
-                self.control.step(io.now, input, &mut io.control);
-            }
-        }
-    }
-
-    pub(crate) fn can_read(&self, now: UptimeMs, key: u8) -> bool {
-        self.shards[self.shard_of(slot_of(key))].can_read(now, &self.routes, slot_of(key), &key)
-    }
-
-    pub(crate) fn blocks_write(&self, key: u8) -> bool {
-        self.shards[self.shard_of(slot_of(key))].blocks_write(&key)
-    }
-
-    pub(crate) fn is_primary(&self, slot: Slot) -> bool {
-        self.routes
-            .row(slot)
-            .is_some_and(|row| row.primary() == self.me)
+            complete_at,
+        })
     }
 
     /// Returns whether it has no work left, and holds no record or result.
@@ -137,315 +157,41 @@ impl Node {
             && self.shards.iter().all(|shard| shard.bytes() == 0)
     }
 
-    pub(crate) fn tick(&mut self, io: &mut Io) {
-        self.step_control(io, control::Input::Tick);
-        for shard in 0..self.shards.len() {
-            if !self.shards[shard].is_idle() {
-                self.step_shard(io, shard, logs::Input::Tick);
-            }
+    /// Returns the epoch of the slot's group.
+    pub(crate) fn promised(&self, slot: Slot) -> Epoch {
+        self.routes
+            .row(slot)
+            .map(|row| row.epoch)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn on_message(&mut self, io: &mut Io, from: Instance, message: Message) {
+        match message {
+            Message::Protocol(message) => self.step_control(io, Input::Message(from, message)),
+            Message::Fin(vote) => self.step_control(io, Input::Proof(vote)),
         }
     }
 
-    pub(crate) fn receive(&mut self, io: &mut Io, from: Instance, content: Content) {
-        match content {
-            Content::Control(message) => {
-                self.step_control(io, control::Input::Message(from, message));
+    pub(crate) fn on_event(&mut self, io: &mut Io, slot: Slot, event: Event) {
+        self.step_control(io, Input::Event(slot, event));
+    }
+
+    pub(crate) fn step_control(&mut self, io: &mut Io, input: Input) {
+        let mut outputs = Vec::new();
+        self.control.step(io.now, input, &mut outputs);
+        for ticks in 0.. {
+            if self.control.next_tick() > io.now {
+                break;
             }
-            Content::Event(slot, event) => {
-                self.step_control(io, control::Input::Event(slot, event));
-            }
-            Content::Log(message) => {
-                self.step_slot(io, message.slot, logs::Input::Message(from, message));
-            }
-            Content::Command(slot, command) => {
-                self.step_slot(io, slot, logs::Input::Command(slot, command));
-            }
-            Content::Notice(notice) => {
-                for shard in 0..self.shards.len() {
-                    self.step_shard(io, shard, logs::Input::Notice(notice.clone()));
-                }
-            }
-            Content::Open(open) => {
-                for shard in 0..self.shards.len() {
-                    self.step_shard(io, shard, logs::Input::Open(open.clone()));
-                }
-            }
-            Content::ReadChunk(slot, to, cursor, digest) => {
-                self.step_slot(
-                    io,
-                    slot,
-                    logs::Input::Chunk(slot, to, self.store.chunk(slot, cursor, digest)),
-                );
-            }
-            Content::Ask(ask) => self.serve(io, from, ask),
-            Content::Decision(commit, slot, verdict) => {
-                io.sent.extend(self.recover(commit, slot, Some(verdict)));
-            }
-            Content::Request(..) | Content::Script(..) | Content::Reply(..) | Content::Tell(..) => {
-                unreachable!("the world handles clients")
-            }
+            assert!(ticks < TICKS_MAX, "ticks do not end");
+            self.control.step(io.now, Input::Tick, &mut outputs);
         }
+        self.carry_out(io, outputs);
     }
 
-    pub(crate) fn admit(&mut self, io: &Io, request: Request) -> Option<Permit> {
-        let shard = self.shard_of(request.slot);
-        self.shards[shard].admit(io.now, &self.routes, request).ok()
-    }
-
-    pub(crate) fn write(&mut self, io: &mut Io, slot: Slot, permit: Permit, write: Write<Store>) {
-        let shard = self.shard_of(slot);
-        if self.shards[shard]
-            .write(io.now, &self.routes, permit, write, &mut io.logs)
-            .is_ok()
-        {
-            self.unanswered += 1;
-            self.drain_shard(io, shard);
-        }
-    }
-
-    /// Runs a write in one step, and returns whether it was admitted.
-    pub(crate) fn execute(&mut self, io: &mut Io, request: Request, write: Write<Store>) -> bool {
-        self.admit(io, request)
-            .map(|permit| self.write(io, request.slot, permit, write))
-            .is_some()
-    }
-
-    pub(crate) fn scan(&mut self, io: &mut Io, request: Request, seen: Reply) {
-        let shard = self.shard_of(request.slot);
-        if self.shards[shard]
-            .barrier(io.now, &self.routes, request.slot, request.id, &mut io.logs)
-            .is_ok()
-        {
-            self.unanswered += 1;
-            self.scans.push((request.id.number, seen));
-            self.drain_shard(io, shard);
-        }
-    }
-
-    pub(crate) fn evict(&mut self, io: &mut Io, key: u8) {
-        self.store.evict(key);
-        self.step_slot(io, slot_of(key), logs::Input::Evicted(slot_of(key), key));
-    }
-
-    /// The entry's time is up on this node's clock, though perhaps not on the primary's.
-    pub(crate) fn expire(&mut self, io: &mut Io, key: u8) {
-        self.step_slot(io, slot_of(key), logs::Input::Remove(slot_of(key), key));
-    }
-
-    pub(crate) fn step_control(&mut self, io: &mut Io, input: control::Input) {
-        self.control.step(io.now, input, &mut io.control);
-        while self.control.next_tick() <= io.now {
-            self.control
-                .step(io.now, control::Input::Tick, &mut io.control);
-        }
-
-        for output in io.control.drain(..) {
-            let mut send = |to, content| {
-                io.sent.push_back(Packet {
-                    from: self.me,
-                    to,
-                    content,
-                });
-            };
-            match output {
-                control::Output::Send(to, message) => send(to, Content::Control(message)),
-                control::Output::Command(slot, command) => {
-                    send(self.me, Content::Command(slot, command));
-                }
-                control::Output::Notify(notice) => send(self.me, Content::Notice(notice)),
-                control::Output::Publish(update) => self.routes.apply(update),
-            }
-        }
-    }
-
-    fn serve(&mut self, io: &mut Io, from: Instance, ask: Ask) {
-        match ask {
-            Ask::Unlock(id, slot) => self.step_slot(io, slot, logs::Input::Unlock(slot, id)),
-            Ask::Lock(id, key, mode) => {
-                let shard = self.shard_of(slot_of(key));
-                if let Ok(grant) = self.shards[shard].lock(
-                    slot_of(key),
-                    id,
-                    [(&key, mode)].into_iter(),
-                    &mut io.logs,
-                ) {
-                    let content = Content::Tell(id, Tell::Grant(key, grant, self.store.entry(key)));
-                    io.sent.push_back(Packet {
-                        from: self.me,
-                        to: from,
-                        content,
-                    });
-                }
-                self.drain_shard(io, shard);
-            }
-            Ask::Step(asked) => {
-                if let Some(id) = self.take_step(io, asked) {
-                    self.unanswered += 1;
-                    self.steps
-                        .entry((id, asked.slot))
-                        .or_default()
-                        .push_back((from, asked));
-                }
-                self.drain_shard(io, self.shard_of(asked.slot));
-            }
-        }
-    }
-
-    /// Returns the ID of the answer, if one is to follow.
-    fn take_step(
-        &mut self,
-        io: &mut Io,
-        StepRequest {
-            commit,
-            step,
-            slot,
-            epoch,
-            sender,
-        }: StepRequest,
-    ) -> Option<RequestId> {
-        let watermark = if let Sender::Primary(_) = sender {
-            0
-        } else {
-            commit.number
-        };
-        let request = commit.request(step, slot, epoch, watermark);
-
-        let shard = self.shard_of(slot);
-        let Node {
-            shards,
-            routes,
-            store,
-            me,
-            ..
-        } = self;
-        let shard = &mut shards[shard];
-
-        let accepted = match (step, sender) {
-            (Step::Decide(_) | Step::End(_), _) => {
-                shard.end(io.now, routes, request, &commit, step, &mut io.logs)
-            }
-            (Step::Prepare, Sender::Coordinator(key, read, token)) => {
-                let evidence = Evidence {
-                    token,
-                    has_same_versions: store.entry(key).digest() == read.digest(),
-                };
-                let permit = shard.admit(io.now, routes, request).ok()?;
-                shard.prepare(
-                    io.now,
-                    routes,
-                    permit,
-                    Proposed {
-                        intent: data::intent(commit, key, read),
-                        demand: Demand {
-                            bytes: 1,
-                            removes: false,
-                        },
-                    },
-                    evidence,
-                    &mut io.logs,
-                )
-            }
-            (_, Sender::Coordinator(.., token))
-                if shard.confirm(slot, commit.id, token, &mut io.logs) =>
-            {
-                shard.barrier(io.now, routes, slot, request.id, &mut io.logs)
-            }
-            _ => {
-                let content = Content::Tell(commit.id, Tell::Verdict(step, slot, Verdict::Aborted));
-                io.sent.push_back(Packet {
-                    from: *me,
-                    to: *me,
-                    content,
-                });
-                return None;
-            }
-        };
-        accepted.ok().map(|()| request.id)
-    }
-
-    /// Returns the next request for the intent of a silent coordinator in `orphan`.
-    fn recover(&self, id: CommitId, orphan: Slot, decision: Option<Verdict>) -> Option<Packet> {
-        let mut commit = Commit::new(
-            self.config,
-            Step::Decide(Verdict::Aborted),
-            id.home,
-            [orphan],
-        );
-        if let Some(verdict) = decision {
-            commit.record(commit.step(), id.home, verdict);
-        }
-
-        let slot = commit.unanswered().next()?;
-        let row = self.routes.row(slot)?;
-        let request = StepRequest {
-            commit: id,
-            step: commit.step(),
-            slot,
-            epoch: row.epoch,
-            sender: Sender::Primary(orphan),
-        };
-        Some(Packet {
-            from: self.me,
-            to: row.primary(),
-            content: Content::Ask(Ask::Step(request)),
-        })
-    }
-
-    /// Returns the answer to the oldest waiting step with this ID, if its sender needs one.
-    fn answer_step(
-        &mut self,
-        slot: Slot,
-        id: RequestId,
-        verdict: Option<Verdict>,
-    ) -> Option<Packet> {
-        let (
-            to,
-            StepRequest {
-                commit,
-                step,
-                sender,
-                ..
-            },
-        ) = self.steps.get_mut(&(id, slot))?.pop_front()?;
-        self.steps.retain(|_, waiting| !waiting.is_empty());
-
-        let content = match (sender, step) {
-            (Sender::Coordinator(..), _) => {
-                Content::Tell(commit.id, Tell::Verdict(step, slot, verdict?))
-            }
-            (Sender::Primary(orphan), Step::Decide(_)) => {
-                Content::Decision(commit, orphan, verdict?)
-            }
-            (Sender::Primary(_), _) => return None,
-        };
-        Some(Packet {
-            from: self.me,
-            to,
-            content,
-        })
-    }
-
-    fn step_slot(&mut self, io: &mut Io, slot: Slot, input: logs::Input<Store>) {
-        self.step_shard(io, self.shard_of(slot), input);
-    }
-
-    fn step_shard(&mut self, io: &mut Io, shard: usize, input: logs::Input<Store>) {
-        self.shards[shard].step(input, &mut io.logs);
-        self.drain_shard(io, shard);
-    }
-
-    fn drain_shard(&mut self, io: &mut Io, shard: usize) {
-        use logs::{Input, Output};
+    fn carry_out(&mut self, io: &mut Io, outputs: Vec<Output>) {
         let me = self.me;
-        let mut answers = Vec::new();
-        for output in io.logs.drain(..) {
-            if matches!(
-                output,
-                Output::Reply(..) | Output::Passed(..) | Output::Retry(..)
-            ) {
-                self.unanswered -= 1;
-            }
-
+        for output in outputs {
             let mut send = |to, content| {
                 io.sent.push_back(Packet {
                     from: me,
@@ -454,65 +200,56 @@ impl Node {
                 });
             };
             match output {
-                Output::Send(to, _, message) => send(to, Content::Log(message)),
-                Output::Event(slot, event) => send(me, Content::Event(slot, event)),
-                Output::Apply(slot, record) => self.store.apply(slot, &record),
-                Output::Signal(slot, id, signal) => {
-                    send(me, Content::Tell(id, Tell::Signal(slot, signal)));
+                Output::Send(to, message) => send(to, Content::Control(Message::Protocol(message))),
+                Output::Command(slot, command) => send(me, Content::Command(slot, command)),
+                Output::Notify(notice) => send(me, Content::Notice(notice)),
+                Output::Publish(update) => self.routes.apply(update),
+                Output::Vote(vote) => {
+                    self.write_vote(&vote);
+                    io.effects.push(Effect::Voted(vote));
                 }
-                Output::Poll(coordinator) => _ = io.polls.insert((me, coordinator)),
-                Output::Recover(slot, commit) => io.sent.extend(self.recover(commit, slot, None)),
-                Output::Reply(slot, id, reply) if reply.verdict.is_some() => {
-                    io.sent.extend(self.answer_step(slot, id, reply.verdict));
-                }
-                Output::Passed(slot, id) if self.steps.contains_key(&(id, slot)) => {
-                    io.sent
-                        .extend(self.answer_step(slot, id, Some(Verdict::Committed)));
-                }
-                Output::Retry(slot, id) if self.steps.contains_key(&(id, slot)) => {
-                    _ = self.answer_step(slot, id, None);
-                }
-                Output::Reply(_, id, _) if id.number >= INITIAL.into() => {}
-                Output::Reply(_, id, reply) => send(me, Content::Reply(id.number as u8, reply)),
-                Output::Passed(_, id) => {
-                    let oldest = self
-                        .scans
-                        .iter()
-                        .position(|(number, _)| *number == id.number)
-                        .expect("a scan waits");
-                    send(
-                        me,
-                        Content::Reply(id.number as u8, self.scans.remove(oldest).1),
-                    );
-                }
-                Output::Retry(_, id) => self.scans.retain(|(number, _)| *number != id.number),
-                Output::EvictionRequested(slot, key) => {
-                    answers.push(match self.store.restore(key) {
-                        Some(effects) => Input::Restore(slot, effects),
-                        None => Input::Remove(slot, key),
-                    });
-                }
-                Output::Digest(slot, cursor) => {
-                    answers.push(Input::Digest(slot, cursor, self.store.digest(slot, cursor)));
-                }
-                Output::ReadChunk(slot, to, cursor, digest) => {
-                    send(me, Content::ReadChunk(slot, to, cursor, digest));
-                }
-                Output::Install(slot, chunk) => self.store.install(slot, &chunk),
-                // Stale entries stay, so that a transfer has to remove them.
-                Output::Release(_)
-                | Output::Committed(..)
-                | Output::HandedOver(..)
-                | Output::Abandoned(_) => {}
+                Output::Install(view, _) => io.effects.push(Effect::Installed(view)),
+                Output::StartOver(cause) => io.effects.push(Effect::StartOver(cause)),
             }
-        }
-
-        for answer in answers {
-            self.step_shard(io, shard, answer);
         }
     }
 
-    fn shard_of(&self, slot: Slot) -> usize {
-        slot.index() % self.shards.len()
+    fn write_vote(&mut self, vote: &Vote) {
+        let Lifeline {
+            receiver,
+            last,
+            latest,
+        } = &mut self.lifeline;
+        let is_late = self.config.without == Some(Condition::WriteBeforeVote);
+        let previous = latest.replace(vote.clone());
+        let written = previous.as_ref().filter(|_| is_late).unwrap_or(vote);
+        receiver.push(written.after(last.as_ref()));
+        *last = receiver.last();
+        assert!(last.is_some(), "a lifeline carries a malformed vote");
+    }
+}
+
+pub(crate) fn is_fin(packet: &Packet) -> bool {
+    matches!(packet.content, Content::Control(Message::Fin(_)))
+}
+
+pub(crate) fn is_lease(message: &Message) -> bool {
+    matches!(message, Message::Protocol(views::Message::Heartbeat(_)))
+}
+
+pub(crate) fn name_of(message: &Message) -> &'static str {
+    let Message::Protocol(message) = message else {
+        return "FIN";
+    };
+    match message {
+        views::Message::Heartbeat(_) => "Heartbeat",
+        views::Message::Prepare(_) => "Prepare",
+        views::Message::Promise(_) => "Promise",
+        views::Message::Accept(_) => "Accept",
+        views::Message::Accepted(..) => "Accepted",
+        views::Message::Fetch(_) => "GetView",
+        views::Message::View(_) => "View",
+        views::Message::Report(..) => "Report",
+        views::Message::Started(_) => "Started",
     }
 }

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use shoal_replication::{Epoch, History};
+use shoal_replication::Epoch;
 use shoal_types::UptimeMs;
 
 use crate::data::{Entry, INITIAL, KEYS, Op, Reply, Value, slot_of};
@@ -23,6 +23,7 @@ pub(crate) enum Violation {
     Partial,
     Overwritten,
     Applied,
+    Forked,
     Stuck,
     Restless,
     Unavailable,
@@ -50,7 +51,8 @@ impl fmt::Display for Violation {
             Violation::Partial => "a part of a transaction is visible",
             Violation::Overwritten => "a transaction overwrites a change that it has not read",
             Violation::Applied => "a transaction that has failed for certain is visible",
-            Violation::Restless => "elections continue for as long as the fault lasts",
+            Violation::Forked => "two views are formed of which neither descends from the other",
+            Violation::Restless => "views continue for as long as the fault lasts",
             Violation::Unavailable => "no primary serves for as long as the fault lasts",
             Violation::Stuck => "the cluster does not recover",
         })
@@ -76,24 +78,19 @@ pub(crate) struct Oracle {
     acknowledged: [Set; KEYS],
     /// For each key, the writes that a client may have read; see [`Oracle::observe`].
     observed: [Set; KEYS],
+    /// The same for any key. The loss of a slot does not clear it.
+    shown: Set,
     /// The keys that an operation has named.
     used: Set,
-    /// For each key of a strict cluster, the last epoch that has served it after the loss of its
+    /// For each key, the last epoch that has served it after the loss of its
     /// slot.
     restarted_in: [Epoch; KEYS],
     /// Whether a slot was lost before the whole cluster stopped.
     had_lost_slot: bool,
     /// The operations that had begun by the last such loss, which may have taken their writes.
     before_loss: Set,
-    /// The slots in which stale reads are allowed: from when a node takes another for dead that is
-    /// only cut off, or a strict cluster forks, until the network has healed and all nodes have the
-    /// same row.
+    /// The slots in which any reply is allowed: until the cluster is filled, or if there can be two.
     pub(crate) split: Set,
-    pub(crate) was_split: bool,
-    /// Whether the new side of a fork has continued from an old row, instead of from none.
-    pub(crate) has_old_branch: bool,
-    /// Whether the members of the other side's row may all have crashed.
-    pub(crate) has_dead_branch: bool,
 }
 
 impl Oracle {
@@ -157,7 +154,7 @@ impl Oracle {
             .filter(|other| scenario.ops[usize::from(*other)].keys() == keys)
         {
             let is_missed = seen.iter().any(|entry| !entry.writes.has(other));
-            if is_missed && !self.may_lose(scenario) && !self.was_split {
+            if is_missed && !self.may_lose(scenario) {
                 if seen.iter().any(|entry| entry.writes.has(other)) {
                     return Err(Violation::Partial);
                 } else if self.predecessors[usize::from(number)].has(other) {
@@ -169,9 +166,9 @@ impl Oracle {
     }
 
     /// Notes a transaction whose client gets `AMBIGUOUS`.
-    pub(crate) fn lose(&mut self, scenario: &Scenario, number: u8, was_cut_off: bool) -> Verdict {
+    pub(crate) fn lose(&mut self, scenario: &Scenario, number: u8) -> Verdict {
         self.abandoned.insert(number);
-        if was_cut_off || scenario.may_lose || self.was_split {
+        if scenario.may_lose {
             Ok(())
         } else {
             Err(Violation::Lost)
@@ -185,14 +182,15 @@ impl Oracle {
             let writes = observed.union(node.store.entry(key).writes);
             if writes != *observed && node.can_read(now, key) {
                 *observed = writes;
+                self.shown = self.shown.union(writes);
             }
         }
     }
 
-    /// Notes the slots that a strict node serves after their loss, and returns whether one is new.
+    /// Notes the slots that a node serves after their loss, and returns whether one is new.
     pub(crate) fn observe_loss(&mut self, scenario: &Scenario, now: UptimeMs, node: &Node) -> bool {
         let mut is_new = false;
-        for key in (0..scenario.keys()).filter(|_| scenario.is_strict()) {
+        for key in 0..scenario.keys() {
             let epoch = node.store.entry(key).restarted_in;
             let index = usize::from(key);
             if epoch > self.restarted_in[index] && node.routes.is_current(now, slot_of(key)) {
@@ -228,31 +226,21 @@ impl Oracle {
     pub(crate) fn check_entry(&self, scenario: &Scenario, node: &Node, key: u8) -> Verdict {
         let entry = node.store.entry(key);
         let may_lose = self.may_lose(scenario);
-        // A merge may lose the keys that a client has written, but no others.
-        let may_lose_key = if scenario.is_strict() {
-            may_lose || (scenario.may_lose && entry.restarted_in != Epoch::default())
-        } else {
-            scenario.may_lose || (may_lose && self.used.has(key))
-        };
+        let may_lose_key =
+            may_lose || (scenario.may_lose && entry.restarted_in != Epoch::default());
 
         match entry.value {
             _ if entry.has_repeat => Err(Violation::Repeated),
             value if value != entry.expected && !node.is_primary(slot_of(key)) => {
                 Err(Violation::Diverged)
             }
-            _ if self.split.has(slot_of(key).index() as u8) || self.outlasts_merge(scenario) => {
-                Ok(())
-            }
-            _ if !self.was_split && entry.restarted_in < self.restarted_in[usize::from(key)] => {
-                Err(Violation::Stale)
-            }
+            _ if self.split.has(slot_of(key).index() as u8) => Ok(()),
+            _ if entry.restarted_in < self.restarted_in[usize::from(key)] => Err(Violation::Stale),
             _ if self.refused.iter().any(|op| entry.writes.has(op)) => Err(Violation::Applied),
             Value::Present { writer, .. } if self.superseded[usize::from(key)].has(writer) => {
                 Err(Violation::Stale)
             }
-            _ if !self.was_split && self.is_partial(scenario, key, entry) => {
-                Err(Violation::Partial)
-            }
+            _ if self.is_partial(scenario, key, entry) => Err(Violation::Partial),
             _ if entry.has_lost_update && !may_lose => Err(Violation::Overwritten),
             Value::Lost if !may_lose_key => Err(Violation::Lost),
             _ if !may_lose
@@ -260,8 +248,7 @@ impl Oracle {
             {
                 Err(Violation::Invisible)
             }
-            // A merge accounts only for acknowledged writes (rule 10).
-            _ if may_lose || self.was_split => Ok(()),
+            _ if may_lose => Ok(()),
             _ if entry.writes.union(self.observed[usize::from(key)]) != entry.writes => {
                 Err(Violation::RolledBack)
             }
@@ -275,28 +262,18 @@ impl Oracle {
         scenario.transfers().any(|number| {
             let is_older = matches!(entry.value, Value::Present { writer, .. } if self.predecessors[usize::from(number)].has(writer));
             scenario.ops[usize::from(number)].keys().has(key)
-                && self.observed.iter().any(|writes| writes.has(number))
+                && self.shown.has(number)
                 && !entry.writes.has(number)
                 && (is_older || !scenario.may_lose)
         })
     }
 
     fn may_lose(&self, scenario: &Scenario) -> bool {
-        if !scenario.is_strict() {
-            return scenario.may_lose || self.was_split;
-        }
         // A lost home takes the keys of its transactions along.
-        self.was_split || (scenario.has_transactions() && self.has_lost_slot())
+        scenario.has_transactions() && self.has_lost_slot()
     }
 
     fn has_lost_slot(&self) -> bool {
         self.had_lost_slot || self.restarted_in != [Epoch::default(); KEYS]
-    }
-
-    /// Returns whether one side of a fork is gone, or the other's floor can hide it. See "A fork"
-    /// in `docs/guarantees.md`.
-    fn outlasts_merge(&self, scenario: &Scenario) -> bool {
-        let has_floor = self.has_lost_slot() || scenario.history_epochs < History::EPOCHS_MAX;
-        self.has_dead_branch || (self.has_old_branch && has_floor)
     }
 }

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use shoal_replication::Instance;
-use shoal_replication::control::{self, Step};
 use shoal_replication::local::{Command, Event, Notice};
 use shoal_replication::logs::{self, Body, Cursor, Permit, Request};
 use shoal_replication::transaction::{self, CommitId, Open, TransactionId, Verdict};
 use shoal_types::Slot;
 
 use crate::data::{Digest, Reply, Store};
+use crate::node::{Message, is_lease, name_of};
 use crate::transaction::{Ask, Tell};
 
 /// Returns a node's instance. Its last hex digit is the node's name, so epochs read like `3.b`.
@@ -35,7 +35,7 @@ pub(crate) struct Packet {
 
 #[derive(Clone, Debug, Hash)]
 pub(crate) enum Content {
-    Control(control::Message),
+    Control(Message),
     Log(logs::Message<Store>),
     Command(Slot, Command),
     Notice(Notice),
@@ -56,10 +56,7 @@ pub(crate) enum Content {
 
 impl Content {
     pub(crate) fn is_lease(&self) -> bool {
-        matches!(
-            self,
-            Content::Control(control::Message::Lease(_) | control::Message::Probe)
-        )
+        matches!(self, Content::Control(message) if is_lease(message))
     }
 
     /// Returns whether it stays within a node, where it cannot be lost.
@@ -84,22 +81,7 @@ impl Content {
 
     pub(crate) fn name(&self) -> &'static str {
         match self {
-            Content::Control(control::Message::Lease(_)) => "Lease",
-            Content::Control(control::Message::Probe) => "LeaseProbe",
-            Content::Control(control::Message::Compare { .. }) => "Compare",
-            Content::Control(control::Message::Rows { .. }) => "Rows",
-            Content::Control(control::Message::Slot(_, _, step)) => match step {
-                Step::Prepare => "Prepare",
-                Step::Promise(..) => "Promise",
-                Step::Yield => "Yield",
-                Step::Started => "Started",
-                Step::Commit(..) => "Commit",
-                Step::Committed => "Committed",
-                Step::Activate => "Activate",
-                Step::Refuse(_) => "Refuse",
-                Step::Abstain => "Abstain",
-                Step::Report => "Report",
-            },
+            Content::Control(message) => name_of(message),
             Content::Log(message) => match message.body {
                 Body::Append(..) => "Append",
                 Body::Ack(_) => "Ack",

@@ -167,7 +167,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Saves most operations for new epochs and for elections, or all would be done before anything
+    /// Saves most operations for new epochs and for failovers, or all would be done before anything
     /// goes wrong.
     fn is_timely(&mut self, world: &World, action: Action) -> bool {
         let (Action::Submit { op, node } | Action::Call { op, node }) = action else {
@@ -179,7 +179,7 @@ impl<'a> Walk<'a> {
         let slot = slot_of(world.scenario.ops[usize::from(op)].key());
         let epoch = world
             .awake()
-            .map(|node| node.control.promised(slot))
+            .map(|node| node.promised(slot))
             .max()
             .unwrap_or_default();
         let has_room = world.oracle.begun.has(op)

@@ -20,8 +20,6 @@ pub(crate) struct Attempt {
     since: Epoch,
     locking: Locking,
     commit: Option<Commit>,
-    /// How often it has asked its home to commit.
-    decides: u8,
     /// Whether its client has got an error, so that its request numbers are free.
     pub(crate) has_given_up: bool,
 }
@@ -90,7 +88,6 @@ impl Attempt {
             since: Epoch::default(),
             locking: Locking::default(),
             commit: None,
-            decides: 0,
             has_given_up: false,
         })
     }
@@ -105,7 +102,6 @@ impl Attempt {
             seen: [None; 2],
             locking: Locking::default(),
             commit: None,
-            decides: 0,
             ..*self
         };
     }
@@ -129,13 +125,6 @@ impl Attempt {
             self.since = if place == 0 { epoch } else { self.since };
             return Ask::Lock(self.id, key, self.mode);
         };
-
-        if matches!(commit.step(), Step::Decide(_)) {
-            self.decides += 1;
-        }
-        if self.decides > 1 {
-            commit.record_silence();
-        }
 
         let locked_in = self.locking.token(slot_of(self.keys[0])).map(Token::epoch);
         Ask::Step(StepRequest {
@@ -180,12 +169,6 @@ impl Attempt {
             self.locking.must_restart().then_some(Verdict::Aborted),
             Commit::outcome,
         )
-    }
-
-    /// Returns whether it was aborted as silent while it repeated its request to commit. To the
-    /// cluster, this coordinator has failed.
-    pub(crate) fn was_cut_off(&self) -> bool {
-        self.decides > 1 && self.step() == Some(Step::End(Verdict::Aborted))
     }
 
     pub(crate) fn step(&self) -> Option<Step> {

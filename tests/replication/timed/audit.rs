@@ -2,11 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 
-use shoal_replication::control::Message;
 use shoal_replication::timing::{HEARTBEAT_MS, SILENCE_MS};
 use shoal_replication::{Instance, Logs};
 use shoal_types::Slot;
 
+use crate::control::{POLLS_PER_HEARTBEAT, is_lease};
 use crate::network::{Frame, Packet};
 use crate::run::Run;
 use crate::{Ms, host_of};
@@ -29,7 +29,7 @@ pub(crate) fn audit(run: &mut Run) {
 }
 
 fn assert_owners_serve_every_key(run: &mut Run) {
-    let view = run.cluster.final_view();
+    let view = run.cluster.final_ring();
     assert_eq!(run.cluster.world.monitor.unavailable_slots(), 0);
     for slot in Slot::all() {
         for node in run.cluster.nodes() {
@@ -65,7 +65,7 @@ fn assert_idle(run: &mut Run) {
     assert_only_leases(&packets, start, &co_owners(run));
 }
 
-/// In each heartbeat, a node may send one lease to each co-owner and one poll, and it may answer
+/// In each heartbeat, a node may send one lease to each co-owner and its polls, and it may answer
 /// those of others. The packets of the millisecond `start` only serve to recognize the first
 /// answers.
 fn assert_only_leases(
@@ -85,7 +85,7 @@ fn assert_only_leases(
     ) in packets
     {
         assert!(
-            matches!(frame, Frame::Control(Message::Lease(_))),
+            matches!(frame, Frame::Control(message) if is_lease(message)),
             "an idle node sent {frame:?}"
         );
 
@@ -100,8 +100,9 @@ fn assert_only_leases(
     }
 
     for ((from, co_owner), count) in counts {
+        let each = co_owner.map_or(POLLS_PER_HEARTBEAT, |_| 1);
         assert!(
-            count <= IDLE_HEARTBEATS,
+            count <= each * IDLE_HEARTBEATS,
             "{from:?} sent {count} leases to {co_owner:?}"
         );
     }
@@ -109,7 +110,7 @@ fn assert_only_leases(
 
 /// Returns the pairs of nodes that share a slot, in both orders.
 fn co_owners(run: &mut Run) -> HashSet<(Instance, Instance)> {
-    let view = run.cluster.final_view();
+    let view = run.cluster.final_ring();
     let mut pairs = HashSet::new();
     for owners in Slot::all().map(|slot| view.owners(slot)) {
         pairs.extend(

@@ -2,19 +2,21 @@
 //!
 //! Invariant: a run depends only on its seed.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU8;
-use std::sync::Arc;
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use shoal_replication::control::Input;
 use shoal_replication::logs::RequestId;
 use shoal_replication::timing::HEARTBEAT_MS;
-use shoal_replication::{Config, Instance, Status, View};
+use shoal_replication::{Config, Instance};
+use shoal_ring::Ring;
+use shoal_types::Slot;
 
+use crate::control::{self, Input};
 use crate::coordinator::Operation;
-use crate::gossip::{Belief, Gossip};
+use crate::gossip::{Belief, Gossip, Status, node_id};
 use crate::network::Fault;
 use crate::node::{Node, World};
 use crate::{Host, Ms, host_of, instance_on};
@@ -31,8 +33,18 @@ pub(crate) struct Cluster {
     is_paused: Vec<bool>,
     is_cut_off: Vec<bool>,
     next_turns: Vec<Ms>,
+    /// Until when each host gets no CPU, which gossip does not notice.
+    pub(crate) starved_until: Vec<Ms>,
     /// Whether gossip and the monitor have yet to hear of a fault.
     has_changed: bool,
+}
+
+pub(crate) struct FinalRing(Vec<Vec<Instance>>);
+
+impl FinalRing {
+    pub(crate) fn owners(&self, slot: Slot) -> &[Instance] {
+        &self.0[slot.index()]
+    }
 }
 
 impl Cluster {
@@ -49,6 +61,7 @@ impl Cluster {
             is_paused: vec![false; hosts],
             is_cut_off: vec![false; hosts],
             next_turns: vec![Ms::MAX; hosts],
+            starved_until: vec![0; hosts],
             has_changed: false,
         }
     }
@@ -61,19 +74,25 @@ impl Cluster {
         }
         self.world.now += 1;
         let now = self.world.now;
-        for (host, view) in self.gossip.advance(now) {
-            self.tell(host, Input::View(view));
+        for host in self.gossip.advance(now) {
+            self.tell_gossip(host);
         }
         for host in self.world.network.advance(now) {
             self.next_turns[host] = now;
         }
-        let is_due = |host: &Host| self.next_turns[*host] <= now && !self.is_paused[*host];
+        let is_due = |host: &Host| {
+            self.next_turns[*host].max(self.starved_until[*host]) <= now && !self.is_paused[*host]
+        };
         let mut due: Vec<Host> = (0..self.nodes.len()).filter(is_due).collect();
         due.shuffle(&mut self.rng);
         for host in due {
             self.next_turns[host] = self.nodes[host]
                 .as_mut()
                 .map_or(Ms::MAX, |node| node.turn(&mut self.world));
+            if self.nodes[host].as_ref().is_some_and(Node::has_ended) {
+                self.crash(host);
+                self.start(&[host]);
+            }
         }
         self.measure();
     }
@@ -167,28 +186,35 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the view on which gossip converges if no node is paused or cut off.
-    pub(crate) fn final_view(&mut self) -> Arc<View> {
-        self.gossip.view(self.facts.clone())
+    /// Returns the owners of each slot once gossip has converged, if no node is paused or cut off.
+    pub(crate) fn final_ring(&self) -> FinalRing {
+        let facts = self.facts.iter().flatten();
+        let alive = facts.filter(|(_, status)| *status == Status::Alive);
+        let members = BTreeMap::from_iter(alive.map(|(node, _)| (node_id(host_of(*node)), *node)));
+        let zones = members
+            .iter()
+            .map(|(id, node)| (id.clone(), self.setup.zone(host_of(*node))));
+
+        let ring = Ring::with_zones(&zones.collect(), self.setup.copies());
+        let owners = |slot| ring.owners(slot).map(|id| members[id]).collect();
+        FinalRing(Slot::all().map(owners).collect())
     }
 
     /// Returns whether gossip has converged, and every node serves all of its slots.
     pub(crate) fn is_healthy(&self) -> bool {
         !self.has_changed
             && self.gossip.has_converged(self.world.now)
-            && self
-                .nodes()
-                .all(|node| node.control.missing_slots().next().is_none())
+            && self.nodes().all(Node::has_its_slots)
     }
 
-    /// Returns whether no election or transfer is left, and the tables on each side of a partition
+    /// Returns whether no attempt or transfer is left, and the views on each side of a partition
     /// are equal.
     pub(crate) fn is_settled(&self) -> bool {
-        let mut tables = [None; 2];
+        let mut views = [None; 2];
         let is_done = |node: &Node| {
             let side = usize::from(self.is_cut_off[host_of(node.me)]);
-            let table = node.control.table_hash();
-            node.control.is_idle() && table == *tables[side].get_or_insert(table)
+            let view = node.view_epoch();
+            node.control.is_idle() && view == *views[side].get_or_insert(view)
         };
         self.nodes().all(is_done) && self.is_healthy()
     }
@@ -207,12 +233,20 @@ impl Cluster {
                 quorum: self.setup.quorum,
                 ..Config::new(me, self.setup.copies())
             };
-            let view = self.gossip.start(host, &beliefs);
+            self.gossip.start(host, &beliefs);
             let delay = self.rng.random_range(0..HEARTBEAT_MS);
             let started = (self.world.now + delay).next_multiple_of(self.setup.phase_ms());
-            self.nodes[host] = Some(Node::new(started, config, self.setup.shards(), view));
+            let control = control::start(config, self.setup);
+            self.nodes[host] = Some(Node::new(started, config, self.setup.shards(), control));
+            self.tell_gossip(host);
             self.next_turns[host] = started;
             self.set_fact(host, beliefs[host]);
+        }
+    }
+
+    fn tell_gossip(&mut self, host: Host) {
+        for input in control::gossip(host, self.gossip.beliefs(host)) {
+            self.tell(host, input);
         }
     }
 

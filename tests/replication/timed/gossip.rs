@@ -3,18 +3,16 @@
 //!
 //! A change that is undone before a node has learned of it never reaches that node.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
 
 use rand::RngExt;
 use rand::rngs::SmallRng;
+use shoal_replication::Instance;
 use shoal_replication::timing::FORGET_MS;
-use shoal_replication::{Instance, Status, View};
-use shoal_ring::Ring;
 use shoal_types::NodeId;
 
 use crate::cluster::Setup;
-use crate::{Host, Ms, host_of};
+use crate::{Host, Ms};
 
 const SUSPICION_MS: Ms = 950;
 const SPREAD_MS: Ms = 300;
@@ -22,35 +20,36 @@ const SPREAD_MS: Ms = 300;
 /// The node that is known to be on a host, if any.
 pub(crate) type Belief = Option<(Instance, Status)>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    Alive,
+    Leaving,
+    Dead,
+}
+
 #[derive(Clone)]
 pub(crate) struct Gossip {
-    setup: Setup,
     /// What each host believes about each host.
     beliefs: Vec<Vec<Belief>>,
     /// What an observer will believe about a subject, and from when.
     rumors: BTreeMap<(Host, Host), (Belief, Ms)>,
     next_arrival: Ms,
-    /// Nodes with equal beliefs share a view, because a ring takes milliseconds to build.
-    views: HashMap<Vec<Belief>, Weak<View>>,
 }
 
 impl Gossip {
     pub(crate) fn new(setup: Setup) -> Gossip {
         let beliefs = vec![vec![None; setup.hosts()]; setup.hosts()];
         Gossip {
-            setup,
             beliefs,
             rumors: BTreeMap::new(),
             next_arrival: Ms::MAX,
-            views: HashMap::new(),
         }
     }
 
-    /// Sets what a starting node knows, and returns its view.
-    pub(crate) fn start(&mut self, observer: Host, beliefs: &[Belief]) -> Arc<View> {
+    /// Sets what a starting node knows.
+    pub(crate) fn start(&mut self, observer: Host, beliefs: &[Belief]) {
         self.rumors.retain(|(other, _), _| *other != observer);
         self.beliefs[observer] = beliefs.to_vec();
-        self.view(beliefs.to_vec())
     }
 
     /// Sends an observer the facts that differ from its beliefs.
@@ -70,8 +69,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the views that change now.
-    pub(crate) fn advance(&mut self, now: Ms) -> Vec<(Host, Arc<View>)> {
+    /// Returns the hosts whose beliefs change now.
+    pub(crate) fn advance(&mut self, now: Ms) -> Vec<Host> {
         if now < self.next_arrival {
             return Vec::new();
         }
@@ -96,33 +95,15 @@ impl Gossip {
 
         observers.dedup();
         observers
-            .into_iter()
-            .map(|host| (host, self.view(self.beliefs[host].clone())))
-            .collect()
+    }
+
+    pub(crate) fn beliefs(&self, observer: Host) -> &[Belief] {
+        &self.beliefs[observer]
     }
 
     /// Returns whether every node has learned of every change.
     pub(crate) fn has_converged(&self, now: Ms) -> bool {
         self.next_arrival > now + SUSPICION_MS + SPREAD_MS
-    }
-
-    pub(crate) fn view(&mut self, beliefs: Vec<Belief>) -> Arc<View> {
-        if let Some(view) = self.views.get(&beliefs).and_then(Weak::upgrade) {
-            return view;
-        }
-        let nodes: Vec<_> = beliefs.iter().flatten().copied().collect();
-        let alive = nodes.iter().filter(|(_, status)| *status == Status::Alive);
-        let members: BTreeMap<_, _> = alive
-            .map(|(node, _)| (node_id(host_of(*node)), *node))
-            .collect();
-        let zones = members
-            .iter()
-            .map(|(id, node)| (id.clone(), self.setup.zone(host_of(*node))))
-            .collect();
-        let ring = Ring::with_zones(&zones, self.setup.copies());
-        let view = Arc::new(View::of_ring(nodes, &ring, |id| members[id]));
-        self.views.insert(beliefs, Arc::downgrade(&view));
-        view
     }
 
     fn schedule(&mut self, pair: (Host, Host), belief: Belief, arrival: Ms) {
@@ -141,6 +122,6 @@ fn is_dead(belief: Belief) -> bool {
     matches!(belief, Some((_, Status::Dead)))
 }
 
-fn node_id(host: Host) -> NodeId {
+pub(crate) fn node_id(host: Host) -> NodeId {
     NodeId::parse(&format!("node-{host:03}")).expect("a valid node ID")
 }

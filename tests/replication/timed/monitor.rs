@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 
-use shoal_replication::control::{self, Message, Step};
 use shoal_replication::logs::{self, Change};
 use shoal_replication::{Epoch, Instance, Routes, Row, Update};
 use shoal_types::Slot;
@@ -62,19 +61,10 @@ impl Monitor {
         self.changed = Slot::all().collect();
     }
 
-    pub(crate) fn on_control_output(
-        &mut self,
-        now: Ms,
-        node: Instance,
-        routes: &Routes,
-        output: &control::Output,
-    ) {
-        match *output {
-            control::Output::Send(_, Message::Slot(slot, epoch, Step::Prepare)) => {
-                self.count(slot, epoch);
-            }
-            control::Output::Publish(Update::Row(..)) => self.report.last_election = now,
-            control::Output::Publish(Update::Serving(slot, is_serving)) => {
+    pub(crate) fn on_update(&mut self, now: Ms, node: Instance, routes: &Routes, update: &Update) {
+        match *update {
+            Update::Row(..) => self.report.last_election = now,
+            Update::Serving(slot, is_serving) => {
                 self.changed.push(slot);
                 let servers = &mut self.slots[slot.index()].servers;
                 servers.retain(|(server, _)| *server != node);

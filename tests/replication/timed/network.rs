@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 use std::mem;
 
+use shoal_replication::Instance;
 use shoal_replication::logs::{self, Lane, Request};
-use shoal_replication::{Instance, control};
 
 use crate::coordinator::{Answer, Operation};
 use crate::store::Store;
-use crate::{Host, Ms, host_of};
+use crate::{Host, Ms, control, host_of};
 
 const LATENCY_MS: Ms = 1;
 

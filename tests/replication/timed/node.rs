@@ -3,13 +3,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
-use std::sync::Arc;
 
+use shoal_replication::local::{Command, Notice};
 use shoal_replication::logs::{Cursor, Refusal, Request, RequestId};
 use shoal_replication::timing::HEARTBEAT_MS;
-use shoal_replication::{Config, Control, Instance, Logs, Routes, Update, View, control, logs};
+use shoal_replication::{Config, Instance, Logs, Routes, Update, logs};
 use shoal_types::{Slot, UptimeMs};
 
+use crate::control::{self, Control};
 use crate::coordinator::{Coordinator, Operation, Outcome};
 use crate::monitor::Monitor;
 use crate::network::{Frame, Network, Packet};
@@ -37,12 +38,16 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn new(started: Ms, config: Config, shards: usize, view: Arc<View>) -> Node {
-        let mut control_outputs = Vec::new();
+    pub(crate) fn new(
+        started: Ms,
+        config: Config,
+        shards: usize,
+        (control, control_outputs): (Control, Vec<control::Output>),
+    ) -> Node {
         let size = config.slots / shards;
         Node {
             me: config.me,
-            control: Control::new(config, UptimeMs(0), view, &mut control_outputs),
+            control,
             routes: Routes::new(config),
             shards: (0..shards)
                 .map(|shard| Logs::new(config, shard * size..(shard + 1) * size))
@@ -76,15 +81,12 @@ impl Node {
         while let Some(input) = self.inputs.pop_front().or_else(|| self.due_tick(world.now)) {
             self.step_control(world, input);
         }
-        if self.control.elections() > 0 {
-            world.monitor.report.last_election = world.now;
-        }
 
         let next_attempt = self.coordinator.send_due(world, &self.routes);
         let next_chunk = self.chunks.front().map(|(due, ..)| *due);
         let next_tick = self
             .next_shard_tick
-            .min(self.started + self.control.next_tick().0);
+            .min(self.started.saturating_add(self.control.next_tick().0));
         next_attempt
             .into_iter()
             .chain(next_chunk)
@@ -185,30 +187,31 @@ impl Node {
     }
 
     fn step_control(&mut self, world: &mut World, input: control::Input) {
-        use control::Output;
         let mut outputs = mem::take(&mut self.control_outputs);
         self.control
             .step(self.uptime(world.now), input, &mut outputs);
-
         for output in outputs.drain(..) {
-            world
-                .monitor
-                .on_control_output(world.now, self.me, &self.routes, &output);
-            match output {
-                Output::Send(to, message) => world.send(self.me, to, Frame::Control(message)),
-                Output::Command(slot, command) => {
-                    self.step_shard(world, slot, logs::Input::Command(slot, command));
-                }
-                Output::Notify(notice) => self.step_all_shards(world, &logs::Input::Notice(notice)),
-                Output::Publish(update) => {
-                    if let Update::Row(slot, _) = update {
-                        self.coordinator.on_new_row(slot);
-                    }
-                    self.routes.apply(update);
-                }
-            }
+            self.carry_out(world, output);
         }
         self.control_outputs = outputs;
+    }
+
+    pub(crate) fn command(&mut self, world: &mut World, slot: Slot, command: Command) {
+        self.step_shard(world, slot, logs::Input::Command(slot, command));
+    }
+
+    pub(crate) fn notify(&mut self, world: &mut World, notice: Notice) {
+        self.step_all_shards(world, &logs::Input::Notice(notice));
+    }
+
+    pub(crate) fn publish(&mut self, world: &mut World, update: Update) {
+        world
+            .monitor
+            .on_update(world.now, self.me, &self.routes, &update);
+        if let Update::Row(slot, _) = update {
+            self.coordinator.on_new_row(slot);
+        }
+        self.routes.apply(update);
     }
 
     fn step_shard(&mut self, world: &mut World, slot: Slot, input: logs::Input<Store>) {

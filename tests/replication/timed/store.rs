@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+use shoal_replication::Payload;
 use shoal_replication::logs::{Change, Chunk, Cursor, Write};
 use shoal_replication::transaction::Verdict;
-use shoal_replication::{Keys, Payload};
 use shoal_types::Slot;
 
 /// A key, which is its own hash.
@@ -49,7 +49,6 @@ impl Store {
     pub(crate) fn run(&self, increment: Increment) -> Write<Store> {
         let reply = self.get(increment.key) + increment.amount;
         Write {
-            keys: Keys::one(increment.key.hash),
             effects: Some(increment),
             demand: shoal_types::Demand {
                 bytes: 1,
@@ -61,12 +60,12 @@ impl Store {
 
     pub(crate) fn apply(&mut self, slot: Slot, change: &Change<Store>) {
         match change {
-            Change::None | Change::Prepare(_) | Change::End(..) => {}
+            Change::None | Change::Prepare(_) | Change::End(..) | Change::Purge(_) => {}
             Change::Effects(increment) => {
                 *self.0.entry(increment.key).or_default() += increment.amount;
             }
             Change::Remove(key) => _ = self.0.remove(key),
-            Change::Purge(purge) => self.remove(slot, |hash| purge.keys.contains(b"", hash)),
+            Change::Restart => self.remove(slot, |_| true),
         }
     }
 
@@ -110,7 +109,11 @@ impl Payload for Store {
         std::iter::empty()
     }
 
-    fn trim(_: &mut Increment, _: &Change<Store>) {}
+    fn is_flush(_: &Increment) -> bool {
+        false
+    }
+
+    fn trim(_: &mut Increment, _: &Increment) {}
 
     fn reply_of(_: Verdict) -> u64 {
         unreachable!("no client runs a transaction")

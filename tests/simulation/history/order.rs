@@ -117,9 +117,7 @@ fn check_unique_versions(
                 .iter()
                 .find(|write| write.action.value() == Some(value))
         {
-            let anomaly = anomalies
-                .other_attempt(write.context(), operation.context())
-                .or_else(|| anomalies.lost_write(write.start.ms, write.span().1));
+            let anomaly = anomalies.lost_write(write.start.ms, write.span().1);
             verdicts.push(
                 anomaly
                     .map(Some)
@@ -165,11 +163,7 @@ fn check_value(
         return Err(format!("read of a value that was never written: {read}"));
     };
 
-    let other_attempt = match origin.outcome() {
-        Some(Outcome::ConditionFailed) => anomalies.other_attempt(origin.context(), read.context()),
-        _ => None,
-    };
-    if !origin.may_be_applied() && other_attempt.is_none() {
+    if !origin.may_be_applied() {
         return Err(format!("read of a rejected write: {read}\n  {origin}"));
     }
 
@@ -190,17 +184,13 @@ fn check_value(
     let is_newer = |write: &Operation| {
         origin.precedes(write) || write.written_version() > Some(version) && !write.precedes(origin)
     };
-    let newer = writes
-        .iter()
-        .filter(|write| should_see(read, write) && is_newer(write));
-    match allow_all(newer, |write| {
-        anomalies.stale_value(write.context(), read.context())
-    }) {
-        Ok(stale) => Ok(stale.or(other_attempt).or(late)),
-        Err(newer) if newer.action == Action::Delete => Err(format!(
+    let is_missed = |write: &&&Operation| should_see(read, write) && is_newer(write);
+    match writes.iter().find(is_missed) {
+        None => Ok(late),
+        Some(newer) if newer.action == Action::Delete => Err(format!(
             "deleted value reappeared: {read}\n  {origin}\n  {newer}"
         )),
-        Err(newer) => Err(format!("{violation}: {read}\n  {origin}\n  {newer}")),
+        Some(newer) => Err(format!("{violation}: {read}\n  {origin}\n  {newer}")),
     }
 }
 
@@ -268,11 +258,7 @@ fn check_rejection(
                 return Ok(None);
             }
             puts.find_map(|put| {
-                let rule = |removal: &Operation| {
-                    anomalies
-                        .stale_value(removal.context(), rejected.context())
-                        .or_else(|| anomalies.late_expiration(removal, rejected.start.ms))
-                };
+                let rule = |removal| anomalies.late_expiration(removal, rejected.start.ms);
                 allow_all(removals_before(put, rejected, writes), rule)
                     .ok()
                     .flatten()

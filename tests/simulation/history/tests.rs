@@ -179,36 +179,23 @@ fn unwritten_value_is_a_violation_even_in_a_partition() {
 }
 
 #[test]
-fn rejected_write_is_visible_only_until_a_merge() {
-    let is_allowed = |read_ms, fault, quorum| {
-        let rejected = (9, 12, Action::Create("x".into()), Outcome::ConditionFailed);
-        let history = history(&[rejected, put(11, 12, "a"), get(read_ms, read_ms + 1, "x")]);
-        let schedule = Schedule {
-            quorum,
-            ..schedule(&[fault])
-        };
-        violations(&history, &schedule, &mut AnomalyCounts::default()).is_empty()
-    };
-    assert!(is_allowed(13, PARTITION, 0));
-    assert!(!is_allowed(6_000, PARTITION, 0));
-    assert!(!is_allowed(13, CRASH_1, 0));
-    assert!(!is_allowed(13, PARTITION, 3));
+fn rejected_write_is_never_visible() {
+    let rejected = (9, 12, Action::Create("x".into()), Outcome::ConditionFailed);
+    let history = [rejected, put(11, 12, "a"), get(13, 14, "x")];
+    assert!(!check(&history, &[PARTITION]).is_empty());
+    assert!(!check(&history, &[CRASH_1]).is_empty());
 }
 
 #[test]
-fn reads_of_a_strict_cluster_agree_about_a_write_in_flight() {
-    let check_strict = |lines: &[Line]| {
-        let schedule = Schedule {
-            quorum: 3,
-            ..schedule(&[PARTITION])
-        };
-        violations(&history(lines), &schedule, &mut AnomalyCounts::default())
-    };
+fn reads_agree_about_a_write_in_flight() {
     let ambiguous = unknown(13, 14, Action::Put("b".into()));
     for write in [put(13, 19, "b"), ambiguous] {
         let then = |first, second| {
             let reads = [get(15, 16, first), get(17, 18, second)];
-            check_strict(&[&[put(1, 2, "a"), write.clone()], &reads[..]].concat())
+            check(
+                &[&[put(1, 2, "a"), write.clone()], &reads[..]].concat(),
+                &[PARTITION],
+            )
         };
         assert!(then("a", "b").is_empty() && then("a", "a").is_empty());
         assert_eq!(then("b", "a"), ["not linearizable"]);
@@ -477,9 +464,9 @@ fn versions_must_not_regress() {
     let concurrent = [put(1, 4, "b"), put(1, 5, "a"), get(6, 7, "a")];
     assert_eq!(check(&concurrent, &[]), ["stale read"]);
     assert!(check(&[put(1, 4, "b"), put(1, 5, "a"), get(6, 7, "b")], &[]).is_empty());
-    assert!(
-        check(&[put(1, 9, "b"), get(2, 3, "b"), get(4, 5, "")], &[]).is_empty(),
-        "the put is not acknowledged yet"
+    assert_eq!(
+        check(&[put(1, 9, "b"), get(2, 3, "b"), get(4, 5, "")], &[]),
+        ["not linearizable"]
     );
 }
 
@@ -608,35 +595,12 @@ fn data_loss_is_allowed_after_two_crashes_but_not_one() {
 }
 
 #[test]
-fn partition_allows_stale_reads_until_recovery() {
-    let history = |write, read_ms| {
-        check(
-            &[put(1, 2, "a"), write, get(read_ms, read_ms + 1, "a")],
-            &[PARTITION],
-        )
-    };
-    assert!(history(put(9, 12, "b"), 15).is_empty());
-    assert_eq!(history(put(9, 12, "b"), 10_021), ["stale read"]);
-    assert_eq!(
-        history(put(3, 4, "b"), 15),
-        ["stale read"],
-        "every replica has the write"
-    );
-}
-
-#[test]
-fn merge_may_delete_only_keys_that_were_written_in_the_partition() {
-    let miss_after = |write, fault| check(&[write, get(10_021, 10_022, "")], &[fault]);
-    assert!(miss_after(put(11, 12, "a"), PARTITION).is_empty());
-    assert_eq!(miss_after(put(1, 2, "a"), PARTITION), ["lost write"]);
-    assert_eq!(
-        miss_after(put(9_000, 9_001, "a"), PARTITION),
-        ["lost write"]
-    );
-    assert_eq!(
-        miss_after(put(11, 12, "a"), (Fault::Pause { node: 1 }, 10, 20)),
-        ["lost write"]
-    );
+fn partition_allows_neither_a_stale_read_nor_a_miss() {
+    let then = |read| check(&[put(1, 2, "a"), put(9, 12, "b"), read], &[PARTITION]);
+    for ms in [15, 10_021] {
+        assert_eq!(then(get(ms, ms + 1, "a")), ["stale read"]);
+        assert_eq!(then(get(ms, ms + 1, "")), ["lost write"]);
+    }
 }
 
 #[test]
@@ -667,11 +631,10 @@ fn anomaly_is_counted_only_if_it_prevents_a_violation() {
 
     assert_eq!(used(get(16, 17, "b"), &[PARTITION]), "");
     assert_eq!(used(get(16, 17, "b"), &[CRASH_0, CRASH_1]), "");
-    assert_eq!(used(get(16, 17, ""), &[PARTITION]), "1  Partitioned");
     assert_eq!(used(get(16, 17, ""), &[CRASH_0, CRASH_1]), "1  ReplicaLoss");
     assert_eq!(
         used(unknown(16, 17, Action::Get), &[PARTITION]),
-        "1  PartitionError"
+        "1  BelowQuorum"
     );
     assert_eq!(
         used(unknown(16, 17, Action::Get), &[CRASH_0]),

@@ -82,11 +82,11 @@ pub(super) enum DiskFault {
 impl Plan {
     pub(super) fn generate(random: &mut StdRng) -> Plan {
         let nodes = pick(random, &[1, 2, 3, 3, 3, 4, 5]);
-        let is_strict = nodes > 1 && random.random();
+        let has_floor = nodes > 1 && random.random();
         let mut plan = Plan {
             nodes,
             copies: pick(random, &[1, 2, 2, 2, 3]),
-            quorum: if is_strict { nodes / 2 + 1 } else { 0 },
+            quorum: if has_floor { nodes / 2 + 1 } else { 0 },
             stop_delay_ms: pick(random, &[0, 2_000]),
             has_secret: random.random(),
             is_full: random.random_ratio(1, 4),
@@ -105,9 +105,7 @@ impl Plan {
     pub(super) fn may_lose(&self, round: &Round) -> bool {
         let has_fault = round.fault.is_some_and(|fault| fault != DiskFault::Slow);
         let is_one_missing = has_fault || round.start == Start::OneLate;
-        let tolerates_one = (2..self.nodes).contains(&self.quorum)
-            && self.copies > 1
-            && round.stop == Stop::Together;
+        let tolerates_one = self.nodes > 2 && self.copies > 1 && round.stop == Stop::Together;
 
         round.stop == Stop::Blackout
             || (is_one_missing && !tolerates_one)
@@ -146,9 +144,12 @@ impl Plan {
             DiskFault::Corrupt,
             DiskFault::Lost,
         ];
-        // The file of a single node is all of its vouchers.
         if self.nodes > 1 {
-            faults.extend([DiskFault::Cloned, DiskFault::Older]);
+            faults.push(DiskFault::Cloned);
+        }
+        // A file that is put back is an exception of the guarantees, unless later files outvote it.
+        if self.nodes > 2 && stop == Stop::Together {
+            faults.push(DiskFault::Older);
         }
         let has_fault =
             matches!(start, Start::Together | Start::Staggered) && random.random_ratio(2, 3);

@@ -15,7 +15,6 @@ use tokio::time::{Duration, sleep};
 use super::rmw::to_outcome;
 use super::{Workload, now_ms, sleep_until};
 use crate::client::{Connection, Failure, redis};
-use crate::history::History;
 use crate::operation::{Action, Operation, Outcome};
 
 const KEY: usize = 3_200;
@@ -117,10 +116,7 @@ impl Workload {
 
     fn check_jobs(&self, pushes: &[Request], pops: &[Request]) {
         let schedule = self.injected.borrow();
-        let writes = pushes.iter().chain(pops);
-        let writes = writes.filter(|write| write.is_applied != Some(false));
-        let anomalies =
-            History::allowed_anomalies(&schedule, KEY, writes.map(|write| &write.operation));
+        let anomalies = schedule.allowed_anomalies(KEY);
 
         for Request { operation, .. } in pops.iter().filter(|pop| pop.job.is_none()) {
             let allowed = anomalies.failed_request(operation).map(Some);
@@ -158,14 +154,10 @@ impl Workload {
                     }
                     (lost, "lost")
                 }
-                (Some(false), &[taker, ..]) => (
-                    anomalies.other_attempt(pushed.context(), taker),
-                    "taken although its push was refused",
-                ),
+                (Some(false), [_, ..]) => (None, "taken although its push was refused"),
                 (_, &[first, second, ..]) => (
                     (anomalies.lost_append(first, second))
-                        .or_else(|| anomalies.lost_append(second, first))
-                        .or_else(|| anomalies.other_attempt(pushed.context(), first)),
+                        .or_else(|| anomalies.lost_append(second, first)),
                     "taken twice",
                 ),
                 _ => continue,

@@ -13,7 +13,7 @@ use tokio::time::{Duration, sleep};
 use super::rmw::to_outcome;
 use super::{Workload, now_ms};
 use crate::client::redis_pipeline;
-use crate::history::{History, check_availability};
+use crate::history::check_availability;
 use crate::operation::{Action, Operation, Outcome};
 
 const FIRST_KEY: usize = 3_100;
@@ -144,8 +144,7 @@ impl Workload {
                 .filter(move |request| request.commands.contains(&(list, true)))
         };
         let appends = |list| appends(list).map(|request| &request.operation);
-        let anomalies =
-            |list| History::allowed_anomalies(&schedule, FIRST_KEY + list, appends(list));
+        let anomalies = |list| schedule.allowed_anomalies(FIRST_KEY + list);
         let anomalies = Vec::from_iter((0..LISTS).map(anomalies));
 
         for Request {

@@ -19,7 +19,7 @@ use tokio::time::{Duration, sleep};
 
 use super::{CLIENTS, Workload, now_ms};
 use crate::client::{Client, Failure, redis_pipeline};
-use crate::history::{History, check_availability};
+use crate::history::check_availability;
 use crate::operation::{Action, Operation, Outcome};
 use crate::schedule::Schedule;
 
@@ -35,7 +35,7 @@ const APPEND_KEY: usize = 3_000;
 /// cache is full: a paused node can block all appending clients, and the idle `APPEND_KEY` could
 /// then be evicted.
 pub(super) fn is_enabled(seed: u64, schedule: &Schedule) -> bool {
-    (seed.is_multiple_of(3) || schedule.has_strict_partition()) && !schedule.is_full_cache()
+    (seed.is_multiple_of(3) || schedule.has_partition()) && !schedule.is_full_cache()
 }
 
 /// The type of the value that the clients append to.
@@ -201,8 +201,7 @@ impl Workload {
         let survivors: Vec<_> = once(&read).chain(survivors).collect();
 
         let schedule = self.injected.borrow();
-        let writes = appends.iter().map(|(append, _)| append);
-        let anomalies = History::allowed_anomalies(&schedule, APPEND_KEY, writes);
+        let anomalies = schedule.allowed_anomalies(APPEND_KEY);
 
         for (append, is_applied) in appends {
             let lost = || {

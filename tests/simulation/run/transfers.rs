@@ -12,7 +12,7 @@ use tokio::time::{Duration, sleep};
 use super::rmw::to_outcome;
 use super::{Workload, now_ms};
 use crate::client::{NIL, redis_pipeline};
-use crate::history::{History, check_availability_in_turn};
+use crate::history::check_availability_in_turn;
 use crate::operation::{Action, Operation};
 
 /// The key whose slot the accounts share.
@@ -145,8 +145,7 @@ impl Workload {
         replies.into_iter().map(step).collect()
     }
 
-    /// Checks that every read, and a final one, saw a sum of zero. A wrong sum is allowed only
-    /// after a merge, which can delete some of the accounts. Also checks that requests fail only
+    /// Checks that every read, and a final one, saw a sum of zero, and that requests fail only
     /// when other writes may.
     pub(super) async fn check_transfers(&self, mut steps: Vec<Step>) {
         if steps.is_empty() {
@@ -157,8 +156,7 @@ impl Workload {
         steps.sort_by_key(|step| step.operation.start);
 
         let schedule = self.injected.borrow().clone();
-        let writes = steps.iter().map(|step| &step.operation);
-        let anomalies = History::allowed_anomalies(&schedule, ACCOUNTS_KEY, writes);
+        let anomalies = schedule.allowed_anomalies(ACCOUNTS_KEY);
 
         let mut verdicts: Vec<_> = steps
             .iter()
@@ -172,8 +170,7 @@ impl Workload {
             .iter()
             .find(|step| step.sum.is_some_and(|sum| sum != 0))
         {
-            let lost = anomalies.merge_delete(0, read.span().1);
-            verdicts.push(lost.map(Some).ok_or(format!(
+            verdicts.push(Err(format!(
                 "half a commit is visible: the sum is {sum:?} in {read}"
             )));
         }

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 use super::{Cluster, nodes_by_role, seeds};
 use crate::client::{NIL, redis, redis_pipeline};
-use crate::operation::{Action, Outcome};
 use crate::run::transfers::{ACCOUNTS_KEY, read_accounts, sum, transfer};
 use crate::schedule::{Direction, Schedule};
 use crate::world::{NetworkFaults, SMALL_NODE_BYTES, World};
@@ -113,50 +112,12 @@ fn commit_of_a_stalling_primary_is_confirmed_after_its_exclusion() {
     }
 }
 
-/// The first attempt waits in the network, and arrives before its deadline.
-#[test]
-fn write_that_ran_on_its_own_side_of_a_partition_does_not_run_again() {
-    let owner = Schedule {
-        nodes: 2,
-        copies: 1,
-        ..Schedule::default()
-    }
-    .owners(0)[0];
-    let other = 1 - owner;
-    let mut cluster = Cluster::with_copies(1, 2, 1);
-    cluster.start(0..2);
-    cluster.put(other, 0..1, "before");
-
-    let cut = |pairs| NetworkFaults {
-        pairs,
-        ..NetworkFaults::default()
-    };
-    cluster
-        .world
-        .set_network_faults(cut([(owner, other), (other, owner)].into()));
-    cluster.put(other, 0..1, "first");
-    cluster.put(owner, 0..1, "second");
-
-    cluster
-        .world
-        .set_network_faults(cut([(owner, other)].into()));
-    cluster.wait(50);
-
-    let read = cluster.perform(owner, 0, Action::Get);
-    assert!(
-        matches!(&read, Outcome::Found { value, .. } if value == "second"),
-        "seed 1: wrong value: {read:?}"
-    );
-}
-
 /// A primary that can receive but not send applies the first of two requests for a lock. Its
 /// successor gets the retries in the other order, and rejects that request.
 #[test]
-fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
-    // Without a quorum, the old primary writes more and wins the merge, which deletes the lock.
-    for (seed, quorum, merged) in seeds().flat_map(|seed| [(seed, 0, NIL), (seed, 2, "second")]) {
+fn rejected_write_on_a_cut_off_primary_is_never_read() {
+    for seed in seeds() {
         let (mut cluster, [primary, replica, other]) = (Cluster::new(seed, 3), nodes_by_role());
-        cluster.world.set_quorum(quorum);
         cluster.start(0..3);
         let addresses = cluster.world.addresses();
 
@@ -178,20 +139,19 @@ fn rejected_write_on_a_cut_off_primary_does_not_survive_the_merge() {
 
         cluster.wait(4_000);
         let values = [primary, replica, other].map(|node| cluster.call(addresses[node], "GET k0"));
-        let expected = if quorum == 0 { "first" } else { "-TRYAGAIN" };
         assert!(
-            values[0].starts_with(expected) && values[1..] == ["second"; 2],
-            "seed {seed}, quorum {quorum}: wrong values: {values:?}"
+            values[0].starts_with("-TRYAGAIN") && values[1..] == ["second"; 2],
+            "seed {seed}: wrong values: {values:?}"
         );
         let reply = cluster.call(addresses[primary], "MSET {k0}a 1 {k0}b 1 {k0}c 1");
-        assert_eq!(reply == "+OK", quorum == 0, "seed {seed}: {reply}");
+        assert!(reply.starts_with("-TRYAGAIN"), "seed {seed}: {reply}");
 
         cluster.world.set_network_faults(NetworkFaults::default());
         cluster.wait(5_000);
         let values = [primary, replica, other].map(|node| cluster.call(addresses[node], "GET k0"));
         assert_eq!(
-            values, [merged; 3],
-            "seed {seed}, quorum {quorum}: wrong value after the merge"
+            values, ["second"; 3],
+            "seed {seed}: wrong value after the partition"
         );
     }
 }

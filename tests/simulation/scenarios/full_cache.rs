@@ -47,9 +47,9 @@ fn key_overwritten_and_evicted_during_a_pause_never_has_its_old_value() {
 }
 
 #[test]
-fn resumed_node_of_a_pair_reads_the_writes_that_it_missed() {
+fn resumed_node_reads_the_writes_that_it_missed() {
     for seed in seeds() {
-        let mut cluster = FullCluster::start(seed, 2);
+        let mut cluster = FullCluster::start(seed, 3);
         cluster.delete_absent_keys(4 * OVERFLOW);
         cluster.pause(1);
         cluster.inner.wait(3_000);
@@ -64,7 +64,7 @@ fn resumed_node_of_a_pair_reads_the_writes_that_it_missed() {
 fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
     let cases = [(70, true), (100, true), (70, false), (100, false)];
     for (seed, (after_ms, is_evicted)) in seeds().flat_map(|seed| cases.map(|case| (seed, case))) {
-        let mut cluster = FullCluster::start(seed, 2);
+        let mut cluster = FullCluster::start(seed, 3);
         cluster.set(KEYS, "old");
         cluster.pause(1);
         match is_evicted {
@@ -83,12 +83,10 @@ fn create_succeeds_while_a_resumed_replica_has_a_forgotten_value() {
     }
 }
 
-/// The survivor is no majority, so it cannot tell the pause from a partition in which it has missed
-/// writes.
 #[test]
-fn keys_stay_readable_while_the_other_half_resumes() {
+fn keys_stay_readable_while_a_node_resumes() {
     for (seed, after_ms) in seeds().flat_map(|seed| [160, 180, 200, 220].map(|ms| (seed, ms))) {
-        let mut cluster = FullCluster::start(seed, 2);
+        let mut cluster = FullCluster::start(seed, 3);
         cluster.inner.wait(10);
         cluster.delete(KEYS);
         cluster.delete_absent_keys(OVERFLOW);
@@ -240,15 +238,7 @@ fn orphaned_slots_survive_the_loss_of_a_zone_under_many_deletes() {
 
 #[test]
 fn key_deleted_while_one_of_three_nodes_is_isolated_stays_deleted_after_many_deletes() {
-    delete_during_isolation(3);
-}
-
-#[test]
-fn key_deleted_while_one_of_two_nodes_is_isolated_stays_deleted_after_many_deletes() {
-    delete_during_isolation(2);
-}
-
-fn delete_during_isolation(nodes: usize) {
+    let nodes = 3;
     for seed in seeds() {
         let mut cluster = FullCluster::start(seed, nodes);
         cluster.set(KEYS, "old");
@@ -263,40 +253,15 @@ fn delete_during_isolation(nodes: usize) {
 }
 
 #[test]
-fn merge_keeps_the_writes_of_the_only_side_that_has_written() {
-    for (seed, writer) in seeds().flat_map(|seed| [(seed, 0), (seed, 1)]) {
-        let mut cluster = FullCluster::start(seed, 2);
-        // These expire on both sides, which does not count as a write.
-        cluster.pipeline(
-            0,
-            KEYS.map(|key| format!("SET {{k{key}}}other x PX 3000"))
-                .collect(),
-        );
-        cluster.inner.partition([1]);
-        cluster.each(writer, KEYS, "SET", "new");
-        cluster.inner.heal();
-        cluster.assert_values(0..2, KEYS, &["new"]);
-    }
-}
-
-#[test]
-fn merge_deletes_the_keys_that_both_sides_have_written() {
+fn partition_of_a_pair_loses_no_key() {
     for seed in seeds() {
         let mut cluster = FullCluster::start(seed, 2);
         cluster.set(KEYS, "old");
-        cluster.set(UNTOUCHED, "kept");
         cluster.inner.partition([1]);
-        cluster.each(0, KEYS, "SET", "left");
-        cluster.each(1, KEYS, "SET", "right");
+        let writers = [0, 1].map(|node| cluster.each(node, 0..1, "SET", "old") == ["+OK"]);
+        assert_ne!(writers, [true; 2], "seed {seed}");
         cluster.inner.heal();
-        cluster.assert_values(0..2, KEYS, &[NIL]);
-        // A write set is a Bloom filter, and one of these keys is a false positive.
-        let kept = cluster
-            .each(0, UNTOUCHED, "GET", "")
-            .iter()
-            .filter(|reply| *reply == "kept")
-            .count();
-        assert_eq!(kept, UNTOUCHED.len() - 1, "seed {seed}");
+        cluster.assert_values(0..2, KEYS, &["old"]);
     }
 }
 
@@ -356,7 +321,7 @@ fn hot_keys_read_through_one_node_survive_its_crash() {
 #[test]
 fn keys_read_during_a_pause_are_not_evicted_by_the_resumed_node() {
     for seed in seeds() {
-        let mut cluster = FullCluster::start(seed, 2);
+        let mut cluster = FullCluster::start(seed, 3);
         cluster.set(KEYS, "hot");
         cluster.fill(SMALL_NODE_BYTES * 2 / 3);
         cluster.pause(1);

@@ -71,15 +71,14 @@ fn subscriber_that_may_miss_an_event_is_disconnected() {
     }
 }
 
-/// The other node has only created keys, so the merge deletes none that the subscriber knows of.
 #[test]
-fn subscriber_is_disconnected_when_the_other_side_of_a_partition_returns() {
+fn subscriber_at_a_node_that_is_cut_off_is_disconnected() {
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 3);
         cluster.start(0..3);
-        cluster.cut_off(&[0]);
-        cluster.wait(8_000);
         let observed = cluster.subscribe();
+        cluster.cut_off(&[0]);
+        cluster.wait(1_500);
         cluster.write(2, &observed);
         cluster.wait(200);
         observed.borrow_mut().is_paused = true;

@@ -89,7 +89,7 @@ fn interrupt_coordinator(fault: impl Fn(&mut World)) {
             "seed {seed}: wrong values: {replies}"
         );
         assert!(
-            elapsed < Duration::from_millis(1500),
+            elapsed < Duration::from_millis(1700),
             "seed {seed}: blocked for {elapsed:?}"
         );
         outcomes.push(replies);

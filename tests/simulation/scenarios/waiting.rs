@@ -81,7 +81,6 @@ fn local_cache_is_not_stale_for_long_in_any_failure() {
     ];
     for (seed, fault) in seeds().flat_map(|seed| faults.map(|fault| (seed, fault))) {
         let mut cluster = Cluster::new(seed, 3);
-        cluster.world.set_quorum(2);
         cluster.start(0..3);
         cluster.set("k0", "old");
         let caches = [cluster.cache(other, "k0")];
@@ -101,7 +100,6 @@ fn local_cache_beside_a_deposed_primary_is_not_stale_for_long() {
     let [primary, follower, other, ..] = nodes_of_five();
     for seed in seeds() {
         let mut cluster = Cluster::new(seed, 5);
-        cluster.world.set_quorum(3);
         cluster.start(0..5);
         cluster.set("k0", "old");
         let caches = [cluster.cache(other, "k0")];
@@ -110,27 +108,6 @@ fn local_cache_beside_a_deposed_primary_is_not_stale_for_long() {
         cluster.cut_off(&[primary, other]);
         assert_eq!(cluster.call(cluster.address(follower), "SET k0 new"), "+OK");
         cluster.assert_not_cached(&caches, "old");
-    }
-}
-
-#[test]
-fn local_caches_lose_a_key_that_a_merge_deletes() {
-    let [primary, follower, _] = nodes_by_role();
-    for seed in seeds() {
-        let mut cluster = Cluster::new(seed, 3);
-        cluster.start(0..3);
-        cluster.cut_off(&[follower]);
-        cluster.wait(5_000);
-        for node in [primary, follower] {
-            assert_eq!(cluster.call(cluster.address(node), "SET k0 old"), "+OK");
-        }
-        let caches = [0, 1, 2].map(|node| cluster.cache(node, "k0"));
-        cluster.wait(PROMPT_MS);
-        cluster.assert_cached(&caches, "old");
-
-        cluster.cut_off(&[]);
-        cluster.wait(8_000);
-        cluster.assert_cached(&caches, NIL);
     }
 }
 
@@ -303,8 +280,12 @@ fn node_without_a_quorum_disconnects_its_workers() {
 /// Both owners pause at each moment of the pop, for longer than it may take.
 #[test]
 fn pop_with_an_unknown_outcome_is_reported() {
+    seeds().for_each(pop_while_its_owners_pause);
+}
+
+fn pop_while_its_owners_pause(seed: u64) {
     let [primary, follower, other, ..] = nodes_of_five();
-    let mut cluster = Cluster::new(1, 5);
+    let mut cluster = Cluster::new(seed, 5);
     cluster.world.set_quorum(3);
     cluster.start(0..5);
     let address = cluster.address(other);
@@ -320,8 +301,16 @@ fn pop_with_an_unknown_outcome_is_reported() {
             cluster.wait(if is_paused { 3_000 } else { 6_000 });
         }
 
-        let reply = worker.take().unwrap_or_default();
-        assert!(reply != "b", "\nseed 1: a job is lost without an error");
+        // The pause can also fail the push. That worker must not take a job of the next round.
+        if worker.borrow().is_none() {
+            cluster.call(address, "RPUSH k0 a");
+            cluster.wait(PROMPT_MS);
+        }
+        let reply = worker.take().expect("the worker should have a reply");
+        assert!(
+            reply != "b",
+            "\nseed {seed}: a job is lost without an error"
+        );
     }
 }
 

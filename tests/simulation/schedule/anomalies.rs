@@ -1,6 +1,6 @@
 //! Specifies the anomalies that the checker allows.
 //!
-//! An [`Anomaly`] is an incorrect result, such as a stale read, that is allowed under certain
+//! An [`Anomaly`] is an incorrect result, such as a miss or an error, that is allowed under certain
 //! faults. The checker passes each incorrect result to a rule in [`AllowedAnomalies`]. The rule
 //! returns the first anomaly that applies, or `None` if the result is a violation.
 //!
@@ -14,10 +14,8 @@
 //!   is leaving, it has *failed*. A join or a leave allows no anomaly at the other nodes.
 //! - A *partition* separates two groups of nodes. Dropping only UDP does not count as a partition.
 //! - A *broken link* separates two individual nodes.
-//! - A fault *hides* an acknowledged write if a later operation finds no value, or an older one.
-//! - An older value is *stale*. Far fewer faults allow that than allow a miss.
 //!
-//! In a strict cluster, a pause or a network fault allows only errors, unless the cluster may fork.
+//! A pause or a network fault allows only errors, and no fault allows a stale value.
 //!
 //! A fault *exceeds the cluster's fault tolerance* for a key if it may leave no replica of the key
 //! available. `Schedule::exceeds_tolerance` has the exact rule.
@@ -29,8 +27,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::AddAssign;
 
-use shoal::replication::timing::HEARTBEAT_MS;
-
 use super::{
     ADMISSION_MS, Event, Fault, MOVE_ADMISSION_MS, RECOVERY_MS, RELAY_MS, SYNC_MS, Schedule,
     Traffic,
@@ -39,8 +35,6 @@ use crate::operation::{OpContext, Operation, Outcome};
 
 /// The default of `--join-timeout`.
 const JOIN_TIMEOUT_MS: u64 = 5_000;
-/// Maximum time from the end of a fault until the replicas that it has separated are merged.
-const MERGE_MS: u64 = 5_000;
 
 /// Declares [`Anomaly`] together with the list of its variants and their names.
 macro_rules! anomalies {
@@ -68,43 +62,10 @@ anomalies! {
     /// that node may have held the last in-sync replica. The loss must occur between the start of
     /// the write and the end of the read that misses the write.
     ReplicaLoss = "A lost slot",
-    /// A key is missing because its owners are paused. This is allowed only if the write started
-    /// before the pause, and the pause may leave no replica available.
-    OwnersPaused = "A lost slot",
     /// A subscriber misses an acknowledged message and stays connected. This is allowed only if a
     /// failure or a network fault keeps the message from being delivered, and the publisher's
     /// process ends meanwhile.
     LostMessage = "Messages",
-
-    /// An operation misses an earlier write. This is allowed during a partition, depending on when
-    /// the write ran:
-    ///
-    /// - Before the partition: if at least `--copies` nodes are down or on the other side, or if
-    ///   the receiving node started as the partition healed (see `may_join_either`). The read must
-    ///   not be stale.
-    /// - In flight when the partition started: always.
-    /// - During the partition: if the two operations may have run on different sides.
-    Partitioned = "Two sides",
-    /// A read finds an attempt of a write whose retry was rejected, or has got another version. This
-    /// is allowed if both run between the start of a fault that can give the slot two primaries,
-    /// and the merge.
-    OtherAttempt = "Two sides",
-    /// An operation does not see a write, or a request fails. This is allowed if the operation or
-    /// the write runs during one of these combinations of faults:
-    ///
-    /// - A partition and a second network fault.
-    /// - A partition and two pauses.
-    /// - One node not accepting connections and another node having failed, at most [`RECOVERY_MS`]
-    ///   apart.
-    /// - A broken link, while some node cannot reach a majority of the cluster.
-    OverlappingFaults = "Two sides",
-    /// A key is missing after a fault that can give its slot two primaries; see `may_divide`. This
-    /// is allowed only if a client has tried to write or flush the key between the fault's
-    /// start and the merge.
-    MergeDelete = "Merges",
-    /// Like [`Anomaly::ReplicaLoss`] or [`Anomaly::OwnersPaused`], but the read is stale. This is
-    /// allowed only if no reachable node may know the slot's last epoch; see `may_hide_epoch`.
-    UnknownEpoch = "Several failures",
 
     /// A request fails or misses its deadline. This is allowed if the receiving node was down or
     /// had not started at some point during the request. Missed deadlines are not allowed in any
@@ -125,11 +86,16 @@ anomalies! {
     /// request. This is allowed within [`RELAY_MS`] of the link failure, or while any node has
     /// failed.
     BrokenLink = "Errors",
-    /// A request fails in a strict cluster, while the receiving node may reach too few others.
+    /// A request fails during one of these combinations of faults:
+    ///
+    /// - A partition and a second network fault.
+    /// - A partition and two pauses.
+    /// - One node not accepting connections and another node having failed, at most [`RECOVERY_MS`]
+    ///   apart.
+    /// - A broken link, while some node cannot reach a majority of the cluster.
+    OverlappingFaults = "Errors",
+    /// A request fails while the receiving node may reach too few others.
     BelowQuorum = "Errors",
-    /// A transaction is ambiguous because its decision or intent was lost. This is allowed until
-    /// the merge after a fault that can give a slot two primaries; see `may_divide`.
-    LostDecision = "Merges",
 }
 
 /// The rules that decide which anomalies a schedule allows for one key.
@@ -139,56 +105,18 @@ pub(crate) struct AllowedAnomalies<'a> {
     schedule: &'a Schedule,
     /// The faults that may destroy the last replica of the key or make it unreachable.
     exceeds_tolerance: Vec<&'a Event>,
-    /// The faults after which a merge may delete the key.
-    merges: Vec<&'a Event>,
-    /// Whether the cluster is strict and cannot fork, so that no slot has two primaries.
-    has_one_side: bool,
 }
 
 impl AllowedAnomalies<'_> {
-    /// Allows merges to delete the key. `writes` are all attempts to write or flush it.
-    pub(crate) fn with_writes(mut self, writes: impl Iterator<Item = OpContext>) -> Self {
-        let writes: Vec<_> = writes.collect();
-        let is_written =
-            |event: &Event| writes.iter().any(|&write| event.is_unmerged_during(write));
-        let events = self.schedule.events.iter();
-        self.merges = events
-            .filter(|event| self.may_divide(event) && is_written(event))
-            .collect();
-        self
-    }
-
     /// Returns whether the key is free of all anomalies but eviction and errors.
     pub(crate) fn is_linearizable(&self) -> bool {
-        self.has_one_side && self.losses().next().is_none()
+        self.losses().next().is_none()
     }
 
     /// Returns the anomaly, if any, that allows `read` to find no value after the acknowledged
     /// `write`. Here and below, `read` can also be a write that depends on the current value.
     pub(crate) fn missing_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
         self.lost_write(write.start_ms, read.end_ms)
-            .or_else(|| {
-                self.pauses()
-                    .any(|pause| pause.hides(write, read))
-                    .then_some(Anomaly::OwnersPaused)
-            })
-            .or_else(|| self.partitioned(write, read))
-            .or_else(|| self.merge_delete(write.start_ms, read.end_ms))
-    }
-
-    /// Returns the anomaly, if any, that allows `read` to find a value that the acknowledged
-    /// `write` has replaced.
-    pub(crate) fn stale_value(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
-        let schedule = self.schedule;
-        // Every replica has a write that no fault has affected.
-        schedule
-            .active_faults(write.start_ms, write.end_ms)
-            .find(|event| event.fault.is_failure() && !self.has_one_side)?;
-        let mut outages = self.losses().chain(self.pauses());
-        let is_unknown =
-            outages.any(|event| event.hides(write, read) && schedule.may_hide_epoch(event));
-        self.partitioned(write, read)
-            .or(is_unknown.then_some(Anomaly::UnknownEpoch))
     }
 
     /// Returns the anomaly, if any, that allows a write that started at `from_ms` to be lost by
@@ -209,32 +137,11 @@ impl AllowedAnomalies<'_> {
         (ms <= expiration_ms + added_ms).then_some(Anomaly::LateExpiration)
     }
 
-    /// Returns the anomaly, if any, that allows a merge to delete the key in the interval.
-    pub(crate) fn merge_delete(&self, from_ms: u64, to_ms: u64) -> Option<Anomaly> {
-        let is_between =
-            |event: &&Event| event.end_ms <= to_ms && from_ms <= event.end_ms + MERGE_MS;
-        self.merges
-            .iter()
-            .any(is_between)
-            .then_some(Anomaly::MergeDelete)
-    }
-
     /// Returns the anomaly, if any, that allows `later` to get a lower version than `earlier`. That
     /// takes a primary whose clock is behind, and whose replica has never had `earlier`.
     pub(crate) fn lower_version(&self, earlier: OpContext, later: OpContext) -> Option<Anomaly> {
         self.missing_value(earlier, later)
             .filter(|_| self.schedule.has_skew())
-    }
-
-    /// Returns the anomaly, if any, that allows `read` to see an attempt of `write` that does not
-    /// last.
-    pub(crate) fn other_attempt(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
-        let is_unmerged =
-            |event: &&Event| event.is_unmerged_during(write) && event.is_unmerged_during(read);
-        let mut faults = self.schedule.events.iter().filter(is_unmerged);
-        faults
-            .any(|event| self.may_divide(event))
-            .then_some(Anomaly::OtherAttempt)
     }
 
     /// Returns the anomaly, if any, that allows `other` to miss or overwrite the acknowledged
@@ -263,10 +170,7 @@ impl AllowedAnomalies<'_> {
         } else if is_joining && schedule.has_just_started(op.node, op.start_ms) {
             Some(Anomaly::NodeJoining)
         } else {
-            let divides = |event: &Event| self.may_divide(event) && event.is_unmerged_during(op);
-            let is_lost = request.has_lost_decision() && schedule.events.iter().any(divides);
             self.any_error(op)
-                .or(is_lost.then_some(Anomaly::LostDecision))
         }
     }
 
@@ -304,51 +208,12 @@ impl AllowedAnomalies<'_> {
         }
     }
 
-    /// Returns the anomaly, if any, that allows `read` and `write` to run on different sides of a
-    /// partition.
-    fn partitioned(&self, write: OpContext, read: OpContext) -> Option<Anomaly> {
-        let schedule = self.schedule;
-        let overlaps = |op| schedule.has_overlapping_partitions(op);
-        if self.has_one_side {
-            None
-        } else if overlaps(write) || overlaps(read) {
-            Some(Anomaly::OverlappingFaults)
-        } else {
-            let is_hidden = schedule.is_hidden_by_partition(write, read);
-            is_hidden.then_some(Anomaly::Partitioned)
-        }
-    }
-
-    /// Returns `true` if two replicas of the key may accept writes without each other because of
-    /// `event`.
-    fn may_divide(&self, event: &Event) -> bool {
-        let during = OpContext {
-            node: 0,
-            start_ms: event.start_ms,
-            end_ms: event.end_ms,
-            is_write: true,
-        };
-        let has_two_sides = event.fault.is_partition()
-            || self.pauses().any(|pause| pause == event)
-            || event.fault.is_failure() && self.schedule.has_overlapping_partitions(during);
-        has_two_sides && !self.has_one_side
-    }
-
     /// Returns the faults that erase a node's data and exceed the cluster's fault tolerance.
     fn losses(&self) -> impl Iterator<Item = &Event> {
         self.exceeds_tolerance
             .iter()
             .copied()
             .filter(|event| event.fault.loses_memory().is_some())
-    }
-
-    /// Returns the pauses that exceed the cluster's fault tolerance. None outlasts the wait of a
-    /// strict cluster.
-    fn pauses(&self) -> impl Iterator<Item = &Event> {
-        self.exceeds_tolerance
-            .iter()
-            .copied()
-            .filter(|event| matches!(event.fault, Fault::Pause { .. }) && !self.has_one_side)
     }
 }
 
@@ -436,8 +301,6 @@ impl Schedule {
         AllowedAnomalies {
             schedule: self,
             exceeds_tolerance,
-            merges: Vec::new(),
-            has_one_side: self.is_strict() && !self.may_fork(),
         }
     }
 
@@ -447,64 +310,18 @@ impl Schedule {
         used: &AnomalyCounts,
         causes: &BTreeSet<String>,
     ) -> Result<(), String> {
-        let losses = [
-            Anomaly::ReplicaLoss,
-            Anomaly::OwnersPaused,
-            Anomaly::MergeDelete,
-        ];
-        let has_lost = losses.iter().any(|loss| used.0.contains_key(loss));
-        let has_witness = self.starts_without_witness().next().is_none()
-            && !self.events.iter().any(|event| self.loses_a_side(event));
+        let has_lost = used.0.contains_key(&Anomaly::ReplicaLoss);
+        let has_witness = self.starts_without_witness().next().is_none();
         if has_lost && causes.is_empty() && has_witness {
             return Err("silent loss: keys are lost, but no node has reported it".into());
         }
 
         let has_lost_memory = self.has(|fault| fault.loses_memory().is_some());
-        let is_possible = |cause: &&String| has_lost_memory && *cause != "merge";
-        match causes.iter().find(|cause| !is_possible(cause)) {
-            Some(cause) if self.is_strict() && !self.may_fork() => {
-                Err(format!("loss in a strict cluster: its cause is {cause}"))
-            }
+        match causes.first() {
+            Some(cause) if !has_lost_memory => Err(format!(
+                "loss although no node has stopped: its cause is {cause}"
+            )),
             _ => Ok(()),
-        }
-    }
-
-    /// Returns `true` if a node may start without learning the last epoch, while another one still
-    /// has an earlier replica. See "A fork" in `docs/guarantees.md`.
-    fn may_fork(&self) -> bool {
-        self.starts_without_witness().any(|faults| {
-            let mut faults = faults.iter();
-            faults.any(|fault| fault.is_failure() && fault.loses_memory().is_none())
-        })
-    }
-
-    /// Returns `true` if some nodes may serve without the others during `event`, and all of them
-    /// stop before it ends. To the others, that looks like their crash.
-    fn loses_a_side(&self, event: &Event) -> bool {
-        let stops = |node: &usize| {
-            self.events.iter().any(|stop| {
-                stop.fault.loses_memory() == Some(*node)
-                    && event.overlaps(stop.start_ms, stop.start_ms)
-            })
-        };
-        let sides = self.serving_sides(&event.fault);
-        !self.is_strict() && sides.iter().any(|side| side.iter().all(stops))
-    }
-
-    /// Returns the groups of nodes that `fault` lets serve without the others in default mode.
-    fn serving_sides(&self, fault: &Fault) -> Vec<Vec<usize>> {
-        let nodes = 0..self.total_nodes();
-        match (fault, fault.broken_link()) {
-            (Fault::Pause { node: paused }, _) => {
-                vec![nodes.filter(|node| node != paused).collect()]
-            }
-            // Two nodes have no relay.
-            (_, Some((from, to))) if nodes.len() == 2 => vec![vec![from], vec![to]],
-            _ if fault.is_partition() => {
-                let (left, right) = nodes.partition(|node| fault.side(*node) == Some(true));
-                vec![left, right]
-            }
-            _ => Vec::new(),
         }
     }
 
@@ -527,25 +344,9 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if the nodes that remain reachable in `outage` may all have missed an
-    /// election. That takes a partition, or the failure of at least half of the nodes, of which one
-    /// keeps its old replicas.
-    fn may_hide_epoch(&self, outage: &Event) -> bool {
-        let faults = || {
-            let events =
-                self.unrepaired_faults(outage.start_ms, outage.data_at_risk_until_ms(), SYNC_MS);
-            events.map(|event| &event.fault)
-        };
-        let down = BTreeSet::from_iter(faults().filter_map(Fault::down_node));
-        let keeps_replicas = |fault: &Fault| fault.is_failure() && fault.loses_memory().is_none();
-        faults().any(Fault::is_partition)
-            || 2 * down.len() >= self.nodes && faults().any(keeps_replicas)
-    }
-
     /// Returns `true` if `event` takes a node down and may leave no replica of `key` available.
     ///
-    /// During a partition, losing any node is enough, unless the cluster is strict. Otherwise, both
-    /// of these conditions must hold:
+    /// Both of these conditions must hold:
     ///
     /// - Too many nodes are unavailable (see `has_too_many_down`). This includes nodes that were
     ///   down within the last `SYNC_MS`, and nodes that it has removed from its ISRs because it
@@ -564,16 +365,15 @@ impl Schedule {
         let unreachable = active()
             .filter_map(|other| other.fault.peer_of(node))
             .filter(|_| !leaves);
-        if !self.is_strict() && active().any(|other| other.fault.is_partition()) {
-            return true;
-        }
 
-        // Only a side with the quorum elects.
+        // Only a side with the quorum drops nodes.
         let cut_off = active().flat_map(|other| {
             let nodes = (0..self.total_nodes()).filter(|_| other.fault.is_partition());
             let (own, others): (Vec<_>, Vec<_>) =
                 nodes.partition(|peer| other.fault.side(*peer) == other.fault.side(node));
-            others.into_iter().filter(move |_| own.len() >= self.quorum)
+            others
+                .into_iter()
+                .filter(move |_| 2 * own.len() > self.nodes)
         });
         let is_last = self.has_too_many_down(unreachable.chain(cut_off), start_ms, end_ms, SYNC_MS)
             || self.leaves_without_quorum(event).is_some();
@@ -593,66 +393,23 @@ impl Schedule {
         })
     }
 
-    /// Returns `true` if a partition may prevent `read` from seeing `write`.
-    fn is_hidden_by_partition(&self, write: OpContext, read: OpContext) -> bool {
-        let mut partitions = self
-            .events
-            .iter()
-            .filter(|event| event.fault.is_partition());
-        partitions.any(|partition| {
-            // If the partition drops only TCP, a node that is cut off forwards requests to any
-            // member that it can still reach. Assume that these requests may run on either side.
-            let has_lost_tcp = |op: OpContext| {
-                matches!(
-                    partition.fault,
-                    Fault::Filter { .. }
-                        | Fault::Partition {
-                            drops: Traffic::Tcp,
-                            ..
-                        }
-                ) && partition.fault.side(op.node) == Some(true)
-            };
-            let is_on_either_side = [write, read].into_iter().any(|op| {
-                has_lost_tcp(op)
-                    || self.may_join_either(partition, op)
-                    || self.has_missed(partition, op)
-            });
-            let is_same_side = partition.fault.side(write.node) == partition.fault.side(read.node)
-                && !is_on_either_side;
-
-            if !partition.affects(read) {
-                false
-            } else if write.end_ms < partition.start_ms {
-                self.replicas_may_be_cut_off(partition, read)
-                    || self.may_join_either(partition, read)
-            } else {
-                write.start_ms < partition.start_ms || partition.affects(write) && !is_same_side
-            }
-        })
-    }
-
-    /// Returns `true` if the cluster is strict, and the node that received `op` may reach fewer
-    /// nodes than the quorum.
+    /// Returns `true` if the node that received `op` may reach no more than half of the members. A
+    /// process whose end that node notices does not count, and neither does one that is just joining.
     fn may_lack_quorum(&self, op: OpContext) -> bool {
-        let hides = |event: &Event, node| match event.fault {
-            _ if node == op.node => false,
-            Fault::Leave { node: leaving } => {
-                let start_ms = op.start_ms.saturating_sub(ADMISSION_MS);
-                node == leaving && event.overlaps(start_ms, op.end_ms)
-            }
-            // It counts toward the quorum only once it has been admitted.
-            Fault::Join { node: joining } => {
-                node == joining && op.start_ms < event.start_ms + ADMISSION_MS
-            }
-            ref fault => {
-                fault.down_node() == Some(node)
+        let faults = || self.active_faults(op.start_ms, op.end_ms);
+        let is_hidden = |node: usize| {
+            faults().any(|Event { fault, .. }| {
+                fault.silent_node() == Some(node)
+                    || *fault == Fault::Refuse { node: op.node }
+                    || *fault == Fault::Unreachable { node: op.node }
                     || fault.side(node) != fault.side(op.node)
                     || fault.peer_of(op.node) == Some(node)
-            }
+            })
         };
-        let is_reached = |node: &usize| {
-            let mut faults = self.active_faults(op.start_ms, op.end_ms);
-            !faults.any(|event| hides(event, *node))
+        let may_be_absent = |node: usize| {
+            faults().any(|event| {
+                event.fault.loses_memory() == Some(node) || event.fault == Fault::Join { node }
+            })
         };
 
         let has_started = |node: &usize| {
@@ -662,9 +419,9 @@ impl Schedule {
                 .filter(|event| op.end_ms < event.start_ms);
             !later.any(|event| event.fault == Fault::Join { node: *node })
         };
-        let members = (0..self.total_nodes()).filter(has_started);
-        let required = self.quorum.max(members.clone().count() / 2 + 1);
-        self.is_strict() && members.filter(is_reached).count() < required
+        let others = (0..self.total_nodes()).filter(|node| *node != op.node && has_started(node));
+        let (hidden, reached): (Vec<usize>, Vec<usize>) = others.partition(|node| is_hidden(*node));
+        hidden.len() > reached.iter().filter(|node| !may_be_absent(**node)).count()
     }
 
     /// Returns the node of a leave that may hand off nothing, which is then like a crash.
@@ -676,31 +433,8 @@ impl Schedule {
             node,
             start_ms: event.start_ms,
             end_ms: event.end_ms,
-            is_write: true,
         };
         self.may_lack_quorum(during).then_some(node)
-    }
-
-    /// Returns `true` if the node that received `op` started shortly before or after `partition`
-    /// healed. Such a node can reach both sides, so the checker cannot tell which side it joined.
-    fn may_join_either(&self, partition: &Event, op: OpContext) -> bool {
-        self.starts().any(|(node, at_ms, within_ms)| {
-            let sees_both_sides =
-                partition.end_ms <= at_ms + within_ms && at_ms <= partition.end_ms + RECOVERY_MS;
-            node == op.node && at_ms <= op.end_ms && sees_both_sides
-        })
-    }
-
-    /// Returns `true` if `partition` has healed, and the node that received `op` was paused for all
-    /// of it but the last heartbeat. That node routes by its slot table from before, to either
-    /// side.
-    fn has_missed(&self, partition: &Event, op: OpContext) -> bool {
-        let spans = |event: &Event| {
-            event.fault == Fault::Pause { node: op.node }
-                && event.start_ms <= partition.start_ms
-                && partition.end_ms <= event.end_ms + HEARTBEAT_MS
-        };
-        partition.end_ms <= op.end_ms && self.events.iter().any(spans)
     }
 
     /// Returns `true` if all replicas of some key may be unreachable for `op`. This is the case if
@@ -974,24 +708,6 @@ impl Event {
         self.start_ms <= end_ms && start_ms <= self.end_ms + RECOVERY_MS
     }
 
-    fn affects(&self, op: OpContext) -> bool {
-        self.affects_interval(op.start_ms, op.end_ms)
-    }
-
-    /// Whether `op` runs between the start of the fault and the merge after it.
-    fn is_unmerged_during(&self, op: OpContext) -> bool {
-        self.overlaps(op.start_ms.saturating_sub(MERGE_MS), op.end_ms)
-    }
-
-    /// Whether this outage of the last replica keeps `read` from seeing `write`. A write that
-    /// starts after a pause begins goes to a running node.
-    fn hides(&self, write: OpContext, read: OpContext) -> bool {
-        match self.fault {
-            Fault::Pause { .. } => write.start_ms <= self.start_ms && self.affects(read),
-            _ => self.loses_data_between(write.start_ms, read.end_ms),
-        }
-    }
-
     fn loses_data_between(&self, from_ms: u64, to_ms: u64) -> bool {
         self.start_ms <= to_ms && from_ms <= self.data_at_risk_until_ms()
     }
@@ -1016,6 +732,15 @@ impl Fault {
             }
             fault => fault.loses_memory(),
         }
+    }
+
+    /// Like [`Fault::down_node`], if no lifeline proves a death.
+    fn silent_node(&self) -> Option<usize> {
+        let is_ending = matches!(
+            self,
+            Fault::Crash { .. } | Fault::Move { .. } | Fault::Leave { .. }
+        );
+        self.down_node().filter(|_| !is_ending)
     }
 
     /// Like [`Fault::down_node`], but a graceful leave does not count.

@@ -69,7 +69,6 @@ pub(super) fn second_fault(random: &mut StdRng, _end_ms: u64) -> Schedule {
         memory: Memory::TurningOver,
         ..Schedule::default()
     };
-    schedule.make_strict();
 
     let node = random.random_range(0..3);
     let other = (node + 1) % 3;

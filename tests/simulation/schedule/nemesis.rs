@@ -108,7 +108,6 @@ pub(super) fn loss_of_quorum(random: &mut StdRng, _end_ms: u64) -> Schedule {
         _ => schedule.add(partition(random, nodes), start_ms, duration_ms),
     }
 
-    schedule.make_strict();
     schedule
 }
 

@@ -70,9 +70,7 @@ impl World<'_> {
         let watermark = attempt.id.number + CommitId::NUMBERS as u64;
 
         if attempt.step() == Some(Step::End(transaction::Verdict::Aborted)) {
-            if !attempt.was_cut_off() {
-                self.oracle.refused.insert(op);
-            }
+            self.oracle.refused.insert(op);
             self.attempts.remove(&op);
         }
         self.oracle.abandoned.insert(op);
@@ -123,10 +121,9 @@ impl World<'_> {
         }
 
         let seen = attempt.seen.map(Option::unwrap_or_default);
-        let was_cut_off = attempt.was_cut_off();
         self.attempts.remove(&op);
         if outcome != transaction::Verdict::Committed {
-            return self.oracle.lose(self.scenario, op, was_cut_off);
+            return self.oracle.lose(self.scenario, op);
         }
 
         let has_changed = self.scenario.transfers().any(|transfer| transfer == op);
@@ -212,8 +209,8 @@ impl World<'_> {
         self.oracle.begin(number, op);
 
         // Where no result can be lost, the protocol must hold without this condition.
-        if (self.scenario.may_lose || self.oracle.was_split)
-            && self.scenario.without != Some(Condition::RetryAbandons)
+        if self.scenario.may_lose
+            && self.scenario.config(CLIENT).without != Some(Condition::RetryAbandons)
         {
             self.network
                 .retain(|packet| !matches!(packet.content, Content::Reply(op, _) if op == number));

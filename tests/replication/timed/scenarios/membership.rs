@@ -101,7 +101,7 @@ pub(super) fn rolling_restart(setup: Setup) {
 
 pub(super) fn add_node(run: &mut Run, host: Host) {
     run.cluster.start(&[host]);
-    let view = run.cluster.final_view();
+    let view = run.cluster.final_ring();
     let me = run.cluster.node(host).me;
     let slots: Vec<Slot> = Slot::all()
         .filter(|slot| view.owners(*slot).contains(&me))
@@ -112,9 +112,7 @@ pub(super) fn add_node(run: &mut Run, host: Host) {
 pub(super) fn remove_node(run: &mut Run, host: Host) {
     run.cluster.leave(host);
     let slots = run.slots_where(host, |isr| isr.contains(&host));
-    move_slots(run, host, &slots, |run| {
-        run.cluster.node(host).control.is_drained()
-    });
+    move_slots(run, host, &slots, |run| run.cluster.node(host).is_drained());
     run.cluster.exit(host);
 }
 
@@ -135,7 +133,7 @@ fn move_slots(run: &mut Run, host: Host, slots: &[Slot], is_done: impl Fn(&Run) 
 /// Makes the transfers that the ring now requires take at least [`TRANSFERS_MS`], and returns their
 /// number.
 pub(super) fn pace_transfers(run: &mut Run) -> usize {
-    let view = run.cluster.final_view();
+    let view = run.cluster.final_ring();
     let lacks = |slot, owner| {
         let row = run.cluster.node(host_of(owner)).routes.row(slot);
         row.is_none_or(|row| !row.isr.contains(&owner))

@@ -1,175 +1,182 @@
-//! Links break, and the network is partitioned.
+//! Links break, and the network is partitioned. The audit finds any key that is lost.
 
-use shoal_replication::control::{Input, Memory};
+use shoal_replication::timing::{LAG_MS, REPAIR_DELAY_MS, SILENCE_MS};
 use shoal_types::Slot;
 
-use super::failures::assert_failover;
-use super::repair::tell_all;
 use crate::cluster::Setup;
-use crate::coordinator::Operation;
+use crate::control::Input;
 use crate::harness::simulate;
 use crate::network::Fault;
 use crate::run::Run;
-use crate::store::{Increment, Key};
-use crate::{FAILOVER_MS_MAX, GOSSIP_FAILOVER_MS_MAX, Host, Ms};
+use crate::{FAILOVER_MS_MAX, Host, Ms};
 
 at_every_size! {
-    broken_link: quick [n10], soak [n2, n3, n200];
-    short_cut_loses_nothing: quick [n10], soak [n2, n3, n200];
-    long_cut_loses_only_writes_of_loser: quick [n10], soak [n2, n3];
-    partition_loses_only_writes_of_loser: quick [], soak [n10, n200];
+    cut_off_node_loses_nothing: quick [n3, n10], soak [n200];
+    minority_stops_and_its_slots_wait: quick [n5], soak [n10];
+    link_that_a_relay_replaces_causes_no_change: quick [n3], soak [n10];
+    lasting_broken_link_is_paid_for_once: quick [n3], soak [n10];
 }
 
-/// How long a link is broken until a relay takes over. Between two nodes, that stands for a
-/// reconnection.
-const RELAY_MS: Ms = 2000;
-
-/// The hashes of the keys that the two sides of a partition write in one slot.
-const CONFLICTS: [[&[u16]; 2]; 5] = [
-    [&[2], &[]],
-    [&[], &[2]],
-    [&[2], &[3]],
-    [&[2, 3, 4], &[4, 5]],
-    [&[2, 3], &[3, 4, 5]],
-];
-
-fn broken_link(setup: Setup) {
+/// The node that is cut off has clients too, so a second primary would lose their writes.
+fn cut_off_node_loses_nothing(setup: Setup) {
     simulate(setup, |run| {
-        let far = run.pick_host();
-        let shared_with =
-            |near| run.slots_where(far, |isr| isr.contains(&near) && isr.contains(&far));
-        let others = run.cluster.hosts_except(&[far]);
-        let near = others
+        let victim = run.pick_host();
+        for (fault, length) in [
+            (Fault::Drop, 800),
+            (Fault::Hold, 3000),
+            (Fault::Drop, 10_000),
+        ] {
+            run.load(&run.slots_where(0, |isr| isr.contains(&victim)), &[]);
+            run.cluster.cut_off(fault, &[victim]);
+            run.wait(length);
+            assert_eq!(run.cluster.world.monitor.unavailable_slots(), 0);
+            assert_eq!(served_by(run, victim), 0);
+
+            run.cluster.heal();
+            run.settle();
+            run.unload();
+            assert!(run.report().outage <= FAILOVER_MS_MAX);
+        }
+    });
+}
+
+fn minority_stops_and_its_slots_wait(setup: Setup) {
+    simulate(setup, |run| {
+        let minority = [0, 1];
+        let theirs = run.slots_where(0, |isr| isr.iter().all(|host| minority.contains(host)));
+        run.load(&theirs, &[]);
+        assert!(theirs.iter().any(|slot| run.has_clients(*slot)));
+        run.cluster.cut_off(Fault::Drop, &minority);
+        run.wait(REPAIR_DELAY_MS / 2);
+        assert_eq!(minority.map(|host| served_by(run, host)), [0; 2]);
+        assert_eq!(run.cluster.world.monitor.unavailable_slots(), theirs.len());
+
+        run.cluster.heal();
+        run.settle();
+    });
+}
+
+#[test]
+fn nodes_without_a_quorum_resume_when_one_returns() {
+    simulate(Setup::of(3), |run| {
+        run.load(&Vec::from_iter(Slot::all()), &[1, 2]);
+        run.cluster.pause(1);
+        run.cluster.pause(2);
+        run.wait(2 * REPAIR_DELAY_MS);
+        assert_eq!(served_by(run, 0), 0);
+
+        run.cluster.resume(1);
+        run.wait(2 * FAILOVER_MS_MAX);
+        assert_eq!(run.cluster.world.monitor.unavailable_slots(), 0);
+        run.cluster.resume(2);
+    });
+}
+
+/// Neither half has a quorum, and each finds the other lagging.
+#[test]
+fn outage_of_the_network_drops_no_replica() {
+    simulate(Setup::of(4), |run| {
+        run.load(&Vec::from_iter(Slot::all()), &[]);
+        run.cluster.impair(Fault::Drop, &[0, 1], &[2, 3]);
+        run.wait(2500);
+        run.cluster.heal();
+        run.wait(FAILOVER_MS_MAX);
+        run.settle();
+        assert_eq!(run.report().elections.len(), 0);
+    });
+}
+
+/// The first three nodes that meet again must not give up on the other two at once.
+#[test]
+fn time_without_a_quorum_does_not_count_toward_the_repair_delay() {
+    simulate(Setup::of(5), |run| {
+        let theirs = run.slots_where(0, |isr| isr.iter().all(|host| *host < 2));
+        for hosts in [[0, 1], [2, 3]] {
+            hosts.into_iter().for_each(|host| run.cluster.pause(host));
+            run.wait(5 * FAILOVER_MS_MAX);
+        }
+        run.wait(REPAIR_DELAY_MS);
+
+        run.cluster.resume(2);
+        run.cluster.tell(4, Input::Propose(Vec::new()));
+        run.wait(REPAIR_DELAY_MS / 2);
+        assert!(
+            theirs
+                .iter()
+                .all(|slot| !run.cluster.node(4).routes.is_serving(*slot))
+        );
+        [0, 1, 3]
             .into_iter()
-            .find(|near| !shared_with(*near).is_empty())
-            .expect("a co-owner");
-        let slots = shared_with(near);
+            .for_each(|host| run.cluster.resume(host));
+    });
+}
 
-        // A client at either end would wait for the relay if the other end becomes the primary.
-        let ends = if setup.nodes == 2 {
-            vec![far]
-        } else {
-            vec![near, far]
-        };
-        run.load(&slots, &ends);
+/// Each side is told that the other is gone, so the line forks.
+#[test]
+fn one_side_starts_over_after_an_operator_has_removed_running_nodes() {
+    simulate(Setup::of(2), |run| {
+        let nodes = [0, 1].map(|host| run.cluster.node(host).me);
+        run.cluster.cut_off(Fault::Drop, &[0]);
+        run.wait(5 * FAILOVER_MS_MAX);
+        run.cluster.tell(0, Input::Remove(nodes[1]));
+        run.cluster.tell(1, Input::Remove(nodes[0]));
+        run.wait(5 * FAILOVER_MS_MAX);
+        assert_eq!(
+            [0, 1].map(|host| served_by(run, host)),
+            [Slot::COUNT.into(); 2]
+        );
 
-        run.cluster.impair(Fault::Drop, &[near], &[far]);
+        run.cluster.heal();
+        run.settle();
+        assert_eq!(
+            run.cluster
+                .nodes()
+                .filter(|node| nodes.contains(&node.me))
+                .count(),
+            1
+        );
+    });
+}
+
+/// The other voters hear both ends, so neither drops the other for its silence. A later relay would
+/// leave a record unanswered for too long.
+fn link_that_a_relay_replaces_causes_no_change(setup: Setup) {
+    const RELAY_MS: Ms = SILENCE_MS.midpoint(LAG_MS);
+    simulate(setup, |run| {
+        run.load(
+            &run.slots_where(0, |isr| isr.contains(&0) && isr.contains(&1)),
+            &[],
+        );
+        run.cluster.impair(Fault::Drop, &[0], &[1]);
         run.wait(RELAY_MS);
-        run.cluster.impair(Fault::Relay, &[near], &[far]);
-        assert_failover(run, &[far]);
+        run.cluster.impair(Fault::Relay, &[0], &[1]);
+        run.settle();
+        assert_eq!(run.report().elections.len(), 0);
+        run.assert_waits_within(RELAY_MS + SILENCE_MS);
         run.cluster.heal();
     });
 }
 
-/// A leaving node may have to exit before it has replaced a member that it removes.
-#[test]
-fn broken_link_leaves_no_slot_to_the_leaving_node_alone() {
-    // Which of the two would win depends on their instances and on the phases of their heartbeats.
-    for (leaving, staying) in [(0, 1), (1, 0)] {
-        simulate(Setup::of(3), |run| {
-            tell_all(run, &Input::Memory(Memory::Exhausted));
-            run.cluster.leave(leaving);
-            run.wait(FAILOVER_MS_MAX);
-            run.cluster.impair(Fault::Drop, &[leaving], &[staying]);
-            run.cluster.tell(leaving, Input::Resign);
-            run.wait(RELAY_MS);
-            assert_eq!(run.slots_where(2, |isr| isr == [leaving]).len(), 0);
-
-            run.cluster.heal();
-            run.wait_until(|run| run.cluster.node(leaving).control.is_drained());
-            run.cluster.exit(leaving);
-            tell_all(run, &Input::Memory(Memory::Free));
-        });
-    }
-}
-
-/// The node that is cut off has clients too, so a second primary would lose their writes.
-fn short_cut_loses_nothing(setup: Setup) {
+fn lasting_broken_link_is_paid_for_once(setup: Setup) {
     simulate(setup, |run| {
-        for fault in [Fault::Drop, Fault::Hold] {
-            let victim = run.pick_host();
-            run.load_slots_of(&[victim]);
-            let slots = run.slots_where(victim, |isr| isr.contains(&victim));
-            run.cluster.cut_off(fault, &[victim]);
-            for key in slots.into_iter().take(20).map(|slot| Key { slot, hash: 2 }) {
-                run.cluster
-                    .submit(victim, Operation::Write(Increment::new(key, 1)));
-                *run.expected.entry(key).or_default() += 1;
-            }
-            run.wait(700);
-            run.cluster.heal();
-            assert_failover(run, &[victim]);
-        }
+        run.load(
+            &run.slots_where(0, |isr| isr.contains(&0) && isr.contains(&1)),
+            &[0, 1],
+        );
+        run.cluster.impair(Fault::Drop, &[0], &[1]);
+        run.wait(5 * LAG_MS);
+        let epoch = run.cluster.node(2).view_epoch();
+        run.wait(20 * LAG_MS);
+        assert_eq!(run.cluster.node(2).view_epoch(), epoch);
+        run.assert_waits_within(SILENCE_MS + LAG_MS + FAILOVER_MS_MAX);
+        run.cluster.heal();
     });
 }
 
-fn long_cut_loses_only_writes_of_loser(setup: Setup) {
-    simulate(setup, |run| {
-        let victim = run.pick_host();
-        diverge_and_merge(run, &[victim]);
-    });
-}
-
-/// A third of the nodes is cut off. Below 10 nodes, that is the previous scenario.
-fn partition_loses_only_writes_of_loser(setup: Setup) {
-    simulate(setup, |run| {
-        diverge_and_merge(run, &Vec::from_iter(1..=setup.nodes / 3));
-    });
-}
-
-/// Both sides write, in slots that have no other clients. The audit finds any loss in the remaining
-/// keys.
-fn diverge_and_merge(run: &mut Run, minority: &[Host]) {
-    run.load_slots_of(minority);
-    let slots = Slot::all()
-        .step_by(8)
-        .filter(|slot| !run.has_clients(*slot));
-    let conflicts: Vec<_> = slots.zip(CONFLICTS.into_iter().cycle()).collect();
-    let writes = |side: usize, amount| -> Vec<Increment> {
-        let keys = conflicts
-            .iter()
-            .flat_map(|(slot, sides)| keys(*slot, sides[side]));
-        keys.map(|key| Increment::new(key, amount)).collect()
-    };
-    run.write(0, &writes(0, 1));
-    run.write(0, &writes(1, 1));
-
-    run.cluster.cut_off(Fault::Drop, minority);
-    run.settle();
-    run.assert_writes_met_elections();
-    run.write(0, &writes(0, 10));
-    run.write(minority[0], &writes(1, 100));
-
-    run.cluster.heal();
-    run.settle();
-    run.assert_waits_within(GOSSIP_FAILOVER_MS_MAX);
-    for (slot, sides) in conflicts {
-        assert_merged(run, slot, sides);
-    }
-}
-
-/// Asserts that each key has its last value or none, and that one side has written all of the lost
-/// keys.
-fn assert_merged(run: &mut Run, slot: Slot, sides: [&[u16]; 2]) {
-    let mut lost = Vec::new();
-    for key in keys(slot, &sides.concat()) {
-        let count = run
-            .cluster
-            .nodes()
-            .find_map(|node| node.read(run.now(), key));
-        if count == Some(0) {
-            lost.push(key.hash);
-            run.expected.insert(key, 0);
-        }
-        assert_eq!(count, Some(run.expected[&key]), "{key:?} is stale");
-    }
-    let is_loser = |written: &[u16]| lost.iter().all(|hash| written.contains(hash));
-    assert!(
-        sides.into_iter().any(is_loser),
-        "{slot:?} lost {lost:?} after writes to {sides:?}"
-    );
-}
-
-fn keys(slot: Slot, hashes: &[u16]) -> impl Iterator<Item = Key> {
-    hashes.iter().map(move |hash| Key { slot, hash: *hash })
+/// Returns the number of slots that a node would read.
+fn served_by(run: &Run, host: Host) -> usize {
+    let node = run.cluster.node(host);
+    let keys = run.expected.keys().filter(|key| key.hash == 0);
+    keys.filter(|key| node.read(run.now(), **key).is_some())
+        .count()
 }

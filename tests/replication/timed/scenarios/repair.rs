@@ -1,13 +1,13 @@
 //! Transfers to nodes that lack memory. None evicts for the slots of a node that may only be
 //! restarting.
 
-use shoal_replication::Logs;
-use shoal_replication::control::{Input, Memory};
 use shoal_replication::timing::{HEARTBEAT_MS, REPAIR_DELAY_MS};
 
 use super::membership::{pace_transfers, remove_node};
 use crate::cluster::Setup;
+use crate::control::{Input, Memory, resign};
 use crate::harness::simulate;
+use crate::node::Node;
 use crate::run::Run;
 use crate::{FAILOVER_MS_MAX, HANDOVER_MS_MAX, Ms, SETTLING_MS_MAX};
 
@@ -63,11 +63,11 @@ fn node_resigns_and_restarts_without_being_replaced() {
         run.load_slots_of(&[1]);
         run.cluster.leave(1);
         assert_no_transfer_for(run, SETTLING_MS_MAX);
-        assert!(!run.cluster.node(1).control.is_drained());
+        assert!(!run.cluster.node(1).is_drained());
 
-        run.cluster.tell(1, Input::Resign);
+        run.cluster.tell(1, resign());
         assert_no_transfer_for(run, FAILOVER_MS_MAX);
-        assert!(run.cluster.node(1).control.is_drained());
+        assert!(run.cluster.node(1).is_drained());
         run.assert_writes_met_elections();
 
         run.cluster.exit(1);
@@ -87,7 +87,7 @@ fn last_replica_of_leaving_node_moves_without_delay() {
         |run| {
             tell_all(run, &Input::Memory(Memory::Evicting));
             let start = run.now();
-            run.cluster.tell(1, Input::Resign);
+            run.cluster.tell(1, resign());
             remove_node(run, 1);
             assert!(run.now() - start < REPAIR_DELAY_MS);
             tell_all(run, &Input::RepairNow);
@@ -105,15 +105,10 @@ fn primary_keeps_no_backlog_for_learner_that_gave_up() {
         tell_all(run, &Input::Memory(Memory::Evicting));
         run.fill();
         run.wait(2 * HEARTBEAT_MS);
-        assert!(
-            run.cluster
-                .nodes()
-                .flat_map(|node| &node.shards)
-                .all(Logs::is_idle)
-        );
+        assert!(run.cluster.nodes().all(Node::has_no_backlog));
 
         tell_all(run, &Input::RepairNow);
-        run.wait_until(|run| run.cluster.node(1).control.is_drained());
+        run.wait_until(|run| run.cluster.node(1).is_drained());
         run.cluster.exit(1);
     });
 }
