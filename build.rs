@@ -6,6 +6,8 @@ use std::process::Command;
 use std::{env, fs};
 
 fn main() {
+    // `tests/run` sets it.
+    println!("cargo::rustc-check-cfg=cfg(tokio_unstable)");
     println!("cargo::rerun-if-env-changed=GIT_COMMIT");
     println!("cargo::rustc-env=BUILD_DESCRIPTION={}", description());
 }

@@ -257,6 +257,10 @@ fn summarize(results: &Results, elapsed: Duration) {
 }
 
 #[test]
+#[cfg_attr(
+    not(tokio_unstable),
+    ignore = "`make test` builds tokio so that it can be seeded"
+)]
 fn same_seed_produces_same_history() {
     // The default seed is a hard case for determinism: it repeatedly pauses and resumes a node, so
     // many tasks become ready at the same time.
