@@ -33,7 +33,7 @@ pub(crate) use self::access::Access;
 pub(crate) use self::network::NetworkFaults;
 
 const PORT: u16 = 8001;
-/// The number of slots in use. Each slot has its own elections, so the cost of a run grows with
+/// The number of slots in use. Each slot has its own log, so the cost of a run grows with
 /// this number.
 pub(crate) const SLOTS: usize = 64;
 /// The bytes available for entries on each node after [`World::shrink_memory`]. The rest of the 1

@@ -84,7 +84,7 @@ fn run_as_heavy() -> MutexGuard<'static, ()> {
     LOCK.lock()
 }
 
-/// Like [`run_as_heavy`], and gives the test's nodes all 16384 slots, whose elections keep a CPU
+/// Like [`run_as_heavy`], and gives the test's nodes all 16384 slots, whose logs keep a CPU
 /// busy.
 fn run_with_all_slots() -> MutexGuard<'static, ()> {
     process::use_all_slots();
