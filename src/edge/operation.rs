@@ -69,15 +69,18 @@ impl Edge {
         routing: Routing,
         will_send: impl Fn(&Entry) -> bool + Sync,
     ) -> Result<Completed, NodeError> {
-        let in_flight = tenant.begin(1).await?;
+        let (admitted, waited) = self.admit(tenant, 1).await;
+        let in_flight = admitted?;
         let share = &tenant.share;
         let is_sent = &|outcome: &Outcome| match outcome {
             Outcome::Hit(entry) => will_send(entry),
             _ => true,
         };
         let result = match routing {
-            Routing::Cluster => self.node.perform(share, operation, is_sent).await,
-            Routing::Local => Box::pin(self.node.perform_locally(share, operation, is_sent)).await,
+            Routing::Cluster => self.node.perform(share, operation, waited, is_sent).await,
+            Routing::Local => {
+                Box::pin(self.node.perform_locally(share, operation, waited, is_sent)).await
+            }
         };
 
         traces::record_route(self.record_operation(operation, &result));
@@ -159,6 +162,17 @@ impl Edge {
         Ok(())
     }
 
+    /// Like [`Tenant::begin`], and returns how long that has taken.
+    async fn admit(
+        &self,
+        tenant: &Tenant,
+        operations: usize,
+    ) -> (Result<MemoryPermit, NodeError>, Duration) {
+        let started = self.node.clock.now();
+        let admitted = tenant.begin(operations).await;
+        (admitted, self.node.clock.now().since(started))
+    }
+
     /// Samples the key of an operation, and counts it by its route, which it returns.
     fn record_operation(&self, operation: &Operation, result: &Result<Done, NodeError>) -> Route {
         self.record_key_access(operation.key());
@@ -214,12 +228,10 @@ impl<'a> Running<'a> {
             return self.batch.fail_next(error.clone());
         }
 
-        let clock = &self.edge.node.clock;
-        let started = clock.now();
-        let admitted = self.tenant.begin(self.operations).await;
-        self.waited = clock.now().since(started);
+        let (admitted, waited) = self.edge.admit(self.tenant, self.operations).await;
+        self.waited = waited;
         match admitted {
-            Ok(_in_flight) => self.batch.advance().await,
+            Ok(_in_flight) => self.batch.advance(waited).await,
             Err(error) => self.rejection = Some(error),
         }
     }

@@ -346,8 +346,8 @@ impl Node {
         })));
     }
 
-    /// Runs one operation. A large reply has memory of `share` until its last value is dropped,
-    /// unless the client is not sent its data.
+    /// Runs one operation, which has `waited` that long to be admitted. A large reply has memory of
+    /// `share` until its last value is dropped, unless the client is not sent its data.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -355,6 +355,7 @@ impl Node {
         &self,
         share: &Share,
         operation: &Operation,
+        waited: Duration,
         is_sent: &(dyn Fn(&Outcome) -> bool + Sync),
     ) -> Result<Done, NodeError> {
         if let Some(outcome) = self.read_locally(operation)
@@ -372,7 +373,7 @@ impl Node {
                 is_sent,
                 ..Wave::new(&self.coordinator, share, &mut memory)
             };
-            let mut deadline = self.coordinator.timeouts.start();
+            let mut deadline = self.coordinator.timeouts.start_after(waited);
             let mut done = wave.run_one(operation, &mut deadline).await?;
             memory.attach_to(&mut done.outcome);
             Ok(done)
@@ -432,6 +433,7 @@ impl Node {
         &self,
         share: &Share,
         operation: &Operation,
+        waited: Duration,
         is_sent: &(dyn Fn(&Outcome) -> bool + Sync),
     ) -> Result<Done, NodeError> {
         self.lifecycle().check_serving()?;
@@ -440,7 +442,7 @@ impl Node {
         let node_id = self.id().clone();
         if is_owner && operation.is_write() {
             self.local.lock().remove(key);
-            let done = self.perform(share, operation, is_sent).await?;
+            let done = self.perform(share, operation, waited, is_sent).await?;
             return Ok(Done { node_id, ..done });
         }
 

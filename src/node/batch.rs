@@ -106,6 +106,8 @@ struct Waves<'a, 'm> {
     partials: SmallVec<Partial, 1>,
     /// The keys on which an operation has timed out. Each later one would wait as long again.
     unavailable: BTreeMap<Key, NodeError>,
+    /// The wait for admission, which counts toward the timeout of the first wave.
+    waited: Duration,
 }
 
 impl<'a> Batch<'a> {
@@ -152,7 +154,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Runs some commands, after `pop` has returned `None`. The next one may need a second call.
-    pub(crate) async fn advance(&mut self) {
+    /// They have `waited` that long to be admitted.
+    pub(crate) async fn advance(&mut self, waited: Duration) {
         if self.rule != Rule::ByKey {
             let unsent = self.commands.iter().map(State::reply_bytes).sum();
             self.memory.restart(unsent);
@@ -168,10 +171,10 @@ impl<'a> Batch<'a> {
         let starts_with_exec = matches!(self.commands[0], State::Waiting(Action::Exec(_)));
         // Boxed to keep the future of the waves small.
         match stage {
-            Stage::Barrier | Stage::Group(1) => Box::pin(self.run_alone()).await,
-            Stage::Waves(1, _) if starts_with_exec => Box::pin(self.run_alone()).await,
-            Stage::Group(count) => Box::pin(self.run_group(count)).await,
-            Stage::Waves(count, places) => self.run_waves(count, &places).await,
+            Stage::Barrier | Stage::Group(1) => Box::pin(self.run_alone(waited)).await,
+            Stage::Waves(1, _) if starts_with_exec => Box::pin(self.run_alone(waited)).await,
+            Stage::Group(count) => Box::pin(self.run_group(count, waited)).await,
+            Stage::Waves(count, places) => self.run_waves(count, &places, waited).await,
         }
     }
 
@@ -192,11 +195,14 @@ impl<'a> Batch<'a> {
         self.memory
     }
 
-    async fn run_alone(&mut self) {
+    async fn run_alone(&mut self, waited: Duration) {
         let started = self.now();
         let mut finished = match self.commands[0].take_action() {
-            Action::Exec(exec) => run_to_completion(exec.run()).await,
-            Action::Each(operations) => self.run_each(operations).await,
+            Action::Exec(mut exec) => {
+                exec.waited = waited;
+                run_to_completion(exec.run()).await
+            }
+            Action::Each(operations) => self.run_each(operations, waited).await,
             _ => unreachable!("any other command should run in a wave"),
         };
         finished.elapsed = self.now().since(started);
@@ -207,11 +213,14 @@ impl<'a> Batch<'a> {
         self.coordinator.executor.clock.now()
     }
 
-    async fn run_each(&mut self, operations: Vec<Operation>) -> Finished {
+    async fn run_each(&mut self, operations: Vec<Operation>, mut waited: Duration) -> Finished {
         let mut results = SmallVec::with_capacity(operations.len());
         let mut wave = Wave::new(self.coordinator, self.share, &mut self.memory);
         for chunk in operations.chunks(PIPELINE_MAX) {
-            let mut deadline = self.coordinator.timeouts.start();
+            let mut deadline = self
+                .coordinator
+                .timeouts
+                .start_after(mem::take(&mut waited));
             results.extend(wave.run_all(chunk, &mut deadline).await);
         }
         Finished {
@@ -221,12 +230,13 @@ impl<'a> Batch<'a> {
         }
     }
 
-    async fn run_group(&mut self, count: usize) {
+    async fn run_group(&mut self, count: usize, waited: Duration) {
         let mut members = Vec::with_capacity(count);
         for command in self.commands.range_mut(..count) {
-            let Action::Exec(exec) = command.take_action() else {
+            let Action::Exec(mut exec) = command.take_action() else {
                 unreachable!("a group should consist of transactions");
             };
+            exec.waited = waited;
             members.push(*exec);
         }
 
@@ -252,7 +262,7 @@ impl<'a> Batch<'a> {
         }
     }
 
-    async fn run_waves(&mut self, count: usize, places: &[Place]) {
+    async fn run_waves(&mut self, count: usize, places: &[Place], waited: Duration) {
         let commands = &mut self.commands.make_contiguous()[..count];
         let mut waves = Waves {
             wave: Wave {
@@ -264,6 +274,7 @@ impl<'a> Batch<'a> {
             partials: commands.iter().map(Partial::new).collect(),
             commands,
             unavailable: BTreeMap::new(),
+            waited,
         };
         if !waves.run(places).await {
             self.in_turn = count;
@@ -308,7 +319,8 @@ impl<'a> Waves<'a, '_> {
                 None => Task::new(self.merge(members), part_since),
             });
         }
-        let mut deadline = self.coordinator.timeouts.start();
+        let waited = mem::take(&mut self.waited);
+        let mut deadline = self.coordinator.timeouts.start_after(waited);
         self.wave.run(&mut tasks, &mut deadline).await;
 
         let may_refuse = !self.wave.may_wait;

@@ -26,9 +26,15 @@ pub(super) struct Deadline {
 impl Timeouts {
     /// Returns the deadline of a command that starts now.
     pub(super) fn start(self) -> Deadline {
+        self.start_after(Duration::ZERO)
+    }
+
+    /// The same for a command that has `waited` to be admitted, which counts toward its timeout. It
+    /// keeps a fifth, or an overloaded node would admit only commands that are about to time out.
+    pub(super) fn start_after(self, waited: Duration) -> Deadline {
         let now = Instant::now();
         Deadline {
-            at: now + self.request,
+            at: now + self.request.saturating_sub(waited).max(self.request / 5),
             end: now + self.total.max(self.request),
             timeout: self.request,
         }
@@ -92,6 +98,18 @@ mod tests {
             sleep(Duration::from_secs(1)).await;
             deadline.progress();
             assert_eq!(deadline.at() - started, Duration::from_secs(seconds));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_admission_takes_up_to_four_fifths_of_the_timeout() {
+        let timeouts = Timeouts {
+            request: Duration::from_secs(2),
+            total: Duration::from_secs(30),
+        };
+        for (waited_ms, left_ms) in [(0, 2000), (500, 1500), (1900, 400), (5000, 400)] {
+            let deadline = timeouts.start_after(Duration::from_millis(waited_ms));
+            assert_eq!((deadline.at() - Instant::now()).as_millis(), left_ms);
         }
     }
 

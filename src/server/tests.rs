@@ -37,7 +37,9 @@ async fn run(node: &Node, call: Call, turn: Option<u64>) -> Result<Reply, NodeEr
     };
     let memory = MemoryBudget::new(1 << 20, node.metrics.clone()).account(rules);
     let share = Share::new("", memory);
-    let done = node.perform(&share, &program.into(), &|_| true).await?;
+    let done = node
+        .perform(&share, &program.into(), Duration::ZERO, &|_| true)
+        .await?;
     let Outcome::Ran { mut replies, .. } = done.outcome else {
         panic!("a program should have replies")
     };

@@ -54,6 +54,8 @@ pub(crate) struct Exec {
     program: Option<Operation>,
     /// The keys that the first trial run of its scripts has used.
     pub(super) likely: Vec<Key>,
+    /// How long it has waited to be admitted.
+    pub(in crate::node) waited: Duration,
     /// Set once it runs by itself. It covers the attempt in one slot, and all those across slots.
     pub(in crate::node) deadline: Option<Deadline>,
     /// The statistics of the scripts that have become [`Item::Ready`].
@@ -138,6 +140,7 @@ impl Exec {
             calls: Vec::new(),
             program: None,
             likely: Vec::new(),
+            waited: Duration::ZERO,
             deadline: None,
             tally: Tally::default(),
             bytes: 0,
@@ -390,7 +393,7 @@ impl Exec {
         let mut wave = Wave::new(&self.coordinator, &self.share, &mut memory);
         let deadline = self
             .deadline
-            .get_or_insert(self.coordinator.timeouts.start());
+            .get_or_insert(self.coordinator.timeouts.start_after(self.waited));
         let result = wave.run_one(self.program.as_ref()?, deadline).await;
         if let Err(Failure::Refused(Refusal::CrossSlot)) = result {
             return None;
@@ -445,7 +448,7 @@ impl Exec {
     async fn run_across_slots(mut self: Box<Self>) -> Finished {
         self.coordinator.metrics.transactions.inc();
         self.deadline
-            .get_or_insert(self.coordinator.timeouts.start());
+            .get_or_insert(self.coordinator.timeouts.start_after(self.waited));
         let mut may_join = self.may_join_group();
         loop {
             let alone = std::slice::from_mut(&mut *self);

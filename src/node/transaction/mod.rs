@@ -131,7 +131,7 @@ impl Transaction {
             may_write: exec.may_write,
             locks: Some(new_locks(&coordinator, began_us, exec.may_write)),
             began_us,
-            deadline: deadline.unwrap_or(coordinator.timeouts.start()),
+            deadline: deadline.unwrap_or(coordinator.timeouts.start_after(exec.waited)),
             script_time: Duration::ZERO,
             memory: MemoryPermit::default(),
             noted_bytes: 0,

@@ -287,6 +287,15 @@ fn pause_of_one_of_two_nodes_loses_no_lock_under_heavy_deletes() {
     }
 }
 
+/// The deletes wait for the paused node until they time out, and so fill `--max-requests`.
+#[test]
+fn wait_for_admission_counts_toward_the_request_timeout() {
+    check(
+        under(Load::Deletes, 2),
+        [(Fault::Pause { node: 1 }, 2_000..5_400)],
+    );
+}
+
 #[test]
 fn slot_that_changes_all_of_its_owners_loses_no_lock_under_heavy_deletes() {
     let schedule = Schedule {
