@@ -77,8 +77,8 @@ use parking_lot::{Mutex, MutexGuard};
 use shoal_kit::{cluster, http, namespace, needs, node, ports, process, proxy};
 
 /// Waits until no other test that keeps the CPUs busy runs. Several of them together would starve
-/// each other's nodes until leases expire. Light tests still run beside it. `tests/run` finds the
-/// tests that bind this to `_heavy`, and gives them a process of their own.
+/// each other's nodes until leases expire. `tests/run` finds the tests that bind this to `_heavy`,
+/// and runs them after the others.
 fn run_as_heavy() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock()
