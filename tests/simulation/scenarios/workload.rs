@@ -319,6 +319,16 @@ fn slot_that_changes_all_of_its_owners_loses_no_lock_under_heavy_deletes() {
     );
 }
 
+#[test]
+fn two_zones_resume_with_all_keys_once_all_machines_of_one_have_rebooted() {
+    let schedule = Schedule {
+        zones: 2,
+        ..under(Load::Light, 4)
+    };
+    let reboot = |node, at_ms| (Fault::PowerLoss { node }, 2_000..at_ms);
+    check(schedule, [reboot(1, 5_000), reboot(3, 8_000)]);
+}
+
 fn under(load: Load, nodes: usize) -> Schedule {
     Schedule {
         nodes,

@@ -74,7 +74,8 @@ anomalies! {
     /// A node rejects a request with the `joining` error. This is allowed for [`ADMISSION_MS`]
     /// after the node starts, or for [`MOVE_ADMISSION_MS`] if it restarted at a new address. After
     /// the whole cluster has stopped, that time counts from when the last node starts, or from the
-    /// end of [`JOIN_TIMEOUT_MS`].
+    /// end of [`JOIN_TIMEOUT_MS`]. If half of the machines have lost power, it counts from when the
+    /// last of them is back.
     NodeJoining = "Errors",
     /// A request fails while nodes of at least `--copies` zones have failed, or while all nodes are
     /// down. A node that leaves without a quorum counts as failed.
@@ -585,8 +586,22 @@ impl Schedule {
                     .iter()
                     .find(is_blocking)
                     .map_or(at_ms, |event| event.end_ms);
-                (at_ms..=reachable_ms.max(self.awaits_seeds_until(at_ms)) + within_ms).contains(&ms)
+                let from_ms = reachable_ms
+                    .max(self.awaits_seeds_until(at_ms))
+                    .max(self.awaits_quorum_until(at_ms));
+                (at_ms..=from_ms + within_ms).contains(&ms)
             })
+    }
+
+    /// Returns until when no quorum can admit a node that starts at `at_ms`. A rebooted node has no
+    /// vote, so half of the members are a quorum only once all of the other half have rebooted.
+    fn awaits_quorum_until(&self, at_ms: u64) -> u64 {
+        let is_off = |event: &&Event| {
+            matches!(event.fault, Fault::PowerLoss { .. }) && event.overlaps(at_ms, at_ms)
+        };
+        let ends_ms = self.events.iter().filter(is_off).map(|event| event.end_ms);
+        let lacks_quorum = 2 * ends_ms.clone().count() >= self.nodes;
+        ends_ms.max().filter(|_| lacks_quorum).unwrap_or(at_ms)
     }
 
     /// Returns until when a node that starts at `at_ms` may wait for its seeds. It waits only if

@@ -287,6 +287,25 @@ fn requests_may_fail_only_below_the_quorum() {
 }
 
 #[test]
+fn rebooted_node_may_wait_only_while_half_of_the_machines_are_off() {
+    let is_joining = |nodes, other, ms| {
+        let events = [
+            (Fault::PowerLoss { node: 0 }, 1_000, 2_000),
+            (other, 1_000, 6_000),
+        ];
+        let schedule = Schedule {
+            nodes,
+            ..schedule(&events)
+        };
+        schedule.has_just_started(0, ms)
+    };
+    const OFF_1: Fault = Fault::PowerLoss { node: 1 };
+    assert!(is_joining(4, OFF_1, 6_000 + ADMISSION_MS));
+    assert!(!is_joining(4, OFF_1, 6_001 + ADMISSION_MS));
+    assert!(!is_joining(5, OFF_1, 5_000) && !is_joining(4, CRASH_1, 5_000));
+}
+
+#[test]
 fn loss_needs_a_report_and_a_node_that_stops() {
     let crashes = [(CRASH_0, 1_000, 3_000), (CRASH_1, 1_000, 3_000)];
     let used = AnomalyCounts([(Anomaly::ReplicaLoss, 1)].into());
