@@ -169,7 +169,7 @@ impl<M: Carries<Request, Reply>> Membership<M> {
     }
 
     /// Returns what gossip says about the other nodes, in the order of their IDs.
-    fn contacts(&self, members: &Members) -> Vec<(Peer, Health)> {
+    pub(super) fn contacts(&self, members: &Members) -> Vec<(Peer, Health)> {
         let excluded = self.health.excluded();
         let peer = |id: &NodeId, boot_id: u64, address: SocketAddr| Peer {
             id: id.clone(),

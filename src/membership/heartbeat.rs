@@ -26,6 +26,7 @@ use super::{
 use crate::gossip::{LivenessCheck, Status};
 use crate::link::{Carries, Message, Pool, SILENCE_TIMEOUT};
 use crate::replication::timing::{HEARTBEAT_MS, Multiplier};
+use crate::replication::views::Health;
 use crate::ring::{Fingerprint, Heartbeat as Schedule};
 use crate::runtime::spawn;
 use crate::types::{NodeId, UnixMs, UptimeMs};
@@ -365,11 +366,12 @@ impl<M: Carries<Request, Reply>> Membership<M> {
             return;
         }
         let deadline = Instant::now() + TIMEOUT * self.links.timeout_multiplier();
-        // An excluded member counts as dead, and a call to it would only delay the exit.
-        let excluded = self.health.excluded();
+        // A call to a dead or excluded member would only delay the exit.
+        let mut alive = self.contacts(&self.members());
+        alive.retain(|(_, health)| *health == Health::Alive);
         let reachable = view
             .others()
-            .filter(|(member, _)| !excluded.contains(*member));
+            .filter(|(member, _)| alive.iter().any(|(peer, _)| peer.id == **member));
         let calls = reachable.map(|(member, address)| {
             let request = self.heartbeat_for(&view, member, false, dependents);
             async move { self.links.call((member, address), &request, deadline).await }
