@@ -131,9 +131,12 @@ impl Context {
 
     pub(crate) fn install(&self, roster: Arc<Roster>, owners: Arc<Owners>) {
         let me = self.config.me;
-        let members = Vec::from_iter(roster.active().map(|member| member.instance));
-        let later = members.iter().skip_while(|node| **node != me).skip(1);
-        let successor = later.chain(&members).next().unwrap_or(&me);
+        // By ID, so that a restart does not change which replica answers a read.
+        let mut members = Vec::from_iter(roster.active());
+        members.sort_by(|one, other| one.id.cmp(&other.id));
+        let members = members.iter().map(|member| member.instance);
+        let later = members.clone().skip_while(|node| *node != me).skip(1);
+        let successor = later.chain(members).next().unwrap_or(me);
         self.successor.store(successor.0, Relaxed);
 
         let policy = roster.policy();
