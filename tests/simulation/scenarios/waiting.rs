@@ -63,7 +63,16 @@ fn local_cache_has_the_last_of_two_close_writes() {
                 }
             });
             cluster.wait(2 * PROMPT_MS);
-            cluster.assert_cached(&caches, "new");
+
+            // The writes have connections of their own, so either can be the last.
+            let cached = caches[0].borrow().clone();
+            let last = cluster.call(address, &format!("GET k{number}"));
+            assert!(
+                cached
+                    .as_ref()
+                    .is_some_and(|value| last.ends_with(value.as_str())),
+                "\nseed {seed}: old value {cached:?} instead of {last}"
+            );
             cluster.world.set_latency(node, 1);
         }
     }
